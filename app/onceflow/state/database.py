@@ -149,7 +149,7 @@ _L0_STOP_FILES = 64
 """Unmerged files at which RocksDB delays and stops writers: later than by default, because files
 are small and a delayed write delays the whole worker."""
 
-_BLOOM_BITS = 10
+BLOOM_BITS = 10
 """Bits per key of the filters: 1 % of the reads of missing keys go to disk."""
 
 
@@ -187,7 +187,10 @@ class MemoryBudget:
         first_bytes = self.memtable_bytes_max // 2 // max(1, families)
         self._arena_bytes: Final = max(_ARENA_BYTES_MIN, min(_ARENA_BYTES, first_bytes))
         self._l1_bytes: Final = max(_L1_BYTES, min(_L1_BYTES_MAX, _L1S_BYTES // max(1, families)))
-        self._cache: Final = Cache(total_bytes)
+        # RocksDB divides a cache into up to 64 shards, by its first size. Filters take up to a
+        # megabyte each and evict each other from a shard, so that a look-up reads a whole filter.
+        self._cache: Final = Cache(1)
+        self._cache.set_capacity(total_bytes)
         self._write_buffers: Final = WriteBufferManager.new_write_buffer_manager_with_cache(
             self.memtable_bytes_max, allow_stall=False, cache=self._cache
         )
@@ -254,7 +257,7 @@ class MemoryBudget:
         """Options of a database and of each of its column families."""
         blocks = BlockBasedOptions()
         blocks.set_block_cache(self._cache)
-        blocks.set_bloom_filter(_BLOOM_BITS, block_based=False)
+        blocks.set_bloom_filter(BLOOM_BITS, block_based=False)
         blocks.set_cache_index_and_filter_blocks(v=True)
         blocks.set_pin_l0_filter_and_index_blocks_in_cache(v=True)
         blocks.set_format_version(5)

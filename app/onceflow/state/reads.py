@@ -14,21 +14,26 @@ from weakref import WeakSet
 from rocksdict import Rdict, RdictIter, ReadOptions
 
 from onceflow.errors import TaskCorrupted
-from onceflow.state.database import Database, translate
+from onceflow.state.database import BLOOM_BITS, Database, translate
 from onceflow.state.directory import StoreDirectory
+
+_INDEX_SHARE = 0.01
+"""Size of a file's index, as a part of the file: some 20 bytes for each block of 2 to 4 kB."""
 
 
 class TableSizes(NamedTuple):
     """How much a table holds: bytes on disk and in memtables.
 
     ``pending_compaction_bytes`` are still to be rewritten; ``background_errors`` are flushes and
-    compactions that failed since the store was opened.
+    compactions that failed since the store was opened. ``index_bytes`` estimates the indexes and
+    filters of its files. Unless these stay in the cache, each look-up reads a whole one.
     """
 
     sst_bytes: int
     memtable_bytes: int
     pending_compaction_bytes: int
     background_errors: int
+    index_bytes: int
 
 
 class TableReads:
@@ -183,9 +188,11 @@ def _sizes(family: Rdict) -> TableSizes:
     def number(name: str) -> int:
         return family.property_int_value(f"rocksdb.{name}") or 0
 
+    sst_bytes = number("total-sst-files-size")
     return TableSizes(
-        sst_bytes=number("total-sst-files-size"),
+        sst_bytes=sst_bytes,
         memtable_bytes=number("cur-size-all-mem-tables"),
         pending_compaction_bytes=number("estimate-pending-compaction-bytes"),
         background_errors=number("background-errors"),
+        index_bytes=number("estimate-num-keys") * BLOOM_BITS // 8 + round(sst_bytes * _INDEX_SHARE),
     )

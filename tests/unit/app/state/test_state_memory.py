@@ -74,3 +74,10 @@ def test_a_row_in_each_of_many_stores_leaves_room(tmp_path, monkeypatch):
     assert budget.memtable_bytes() < budget.memtable_bytes_max
     for store in stores:
         store.close()
+
+
+def test_the_cache_has_one_shard_and_the_whole_budget(tmp_path):
+    open_store(tmp_path).close()
+    [log] = tmp_path.rglob("LOG")
+    assert "num_shard_bits : 0\n" in log.read_text()
+    assert f"capacity : {BUDGET_BYTES}\n" in log.read_text()
