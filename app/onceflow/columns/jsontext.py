@@ -23,6 +23,10 @@ import orjson
 read_strictly = msgspec.json.Decoder().decode
 """Reads a JSON document as its standard says, and raises a ValueError for anything else."""
 
+write_plain: Callable[[Any], bytes] = msgspec.json.Encoder().encode
+"""Writes texts, whole numbers, booleans and None, also in lists and mappings, with orjson's bytes
+and without its buffer of 4 kB. Half of a surrogate pair is a UnicodeEncodeError."""
+
 _SHORT_DATE = re.compile(r"(\d{4})(?:-(\d{1,2})(?:-(\d{1,2})([T ].*)?)?)?")
 """A year, a month or a day, whose numbers may have one digit, and perhaps a time of day."""
 

@@ -43,6 +43,7 @@ class LogEvent(StrEnum):
     TASK_CLOSED = "task_closed"
     STORE_REBUILT = "store_rebuilt"
     OPEN_FILES_FEW = "open_files_few"
+    STATE_MEMORY_LOW = "state_memory_low"
     TABLE_BEGINS_LATE = "table_begins_late"
     LATE_AFTER_SILENCE = "late_after_silence"
     REPLICA_FOLLOWING = "replica_following"

@@ -12,6 +12,7 @@ from onceflow.engine.event_time.callbacks import Callbacks, GivenUp
 from onceflow.engine.event_time.closing import close_due, is_wall_due
 from onceflow.engine.records.sender import Sender
 from onceflow.engine.stores.seal import Sealed, seal
+from onceflow.engine.stores.table_partition import keep_cells
 from onceflow.ids import Offset, Partition, Stamp
 from onceflow.observe import catalogue
 from onceflow.observe.health import WorkerState
@@ -140,6 +141,8 @@ class OpenEpoch:
                 self.context.metrics.update(catalogue.RECORDS_PRODUCED, records, topic)
         for source in (*self.context.sources(), *self.context.table_joins):
             source.settle()
+        parts = [part for table in self.context.tables() for part in table.parts.values()]
+        keep_cells(parts, int(self.context.settings.state_memory_bytes) // 2)
 
     def committed(self, ended: EpochEnded) -> None:
         """Let all parts know that the epoch is committed and applied."""

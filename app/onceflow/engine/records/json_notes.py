@@ -30,7 +30,7 @@ from faust.exceptions import ValueDecodeError
 from faust.models.base import registry
 from faust.types import ModelT
 
-from onceflow.columns.jsontext import NestedTooDeepError, packed, read_json, read_time
+from onceflow.columns.jsontext import NestedTooDeepError, packed, read_json, read_time, write_plain
 from onceflow.columns.scalars import plain_scalar
 from onceflow.engine.records.json_codec import json_of, name_of
 
@@ -43,6 +43,9 @@ _STRICT = (
 
 _BUILT_IN = frozenset({dict, list, str, int, float, bool, type(None)})
 _NESTED = frozenset({dict, list})
+_ARE_PLAIN = frozenset({str, int, bool, type(None)}).issuperset
+"""Says of classes whether `write_plain` takes them; JSON holds their values whole."""
+_ARE_TEXT = frozenset({str}).issuperset
 _MODEL = "__faust"
 _MODEL_BYTES = b'"__faust"'
 
@@ -105,10 +108,21 @@ def write_value(value: Any, given: type[Any] | None = None) -> tuple[bytes, Any]
     cls = value.__class__
     if cls is int:
         return b"%d" % value, None
+    if (cls is list and _ARE_PLAIN(map(type, value))) or (cls is dict and _is_flat(value)):
+        try:
+            return write_plain(value), value.copy()
+        except ValueError:
+            return _with_note(value, given), None
+    return _written(value, given)
+
+
+def _written(value: Any, given: type[Any] | None) -> tuple[bytes, Any]:
+    """Write any value as `write_value` does; reading the row back shows whether it needs a note."""
+    cls = value.__class__
     is_model = cls not in _BUILT_IN and isinstance(value, ModelT)
     plain = value.to_representation() if is_model else value
     try:
-        row = packed(orjson.dumps(plain, option=_STRICT))
+        row = packed(orjson.dumps(plain, None, _STRICT))
     except TypeError:
         return _with_note(value, given), None
     if cls is str or (cls is float and value - value == 0.0):
@@ -122,6 +136,11 @@ def write_value(value: Any, given: type[Any] | None = None) -> tuple[bytes, Any]
         if is_model and (cls is given or (given is None and models == 1)):
             return row, None
     return _with_note(value, given), None
+
+
+def _is_flat(value: dict[Any, Any]) -> bool:
+    is_plain = _ARE_PLAIN(map(type, value.values()))
+    return is_plain and _ARE_TEXT(map(type, value)) and _MODEL not in value
 
 
 def read_value(row: bytes, given: type[Any] | None = None) -> Any:

@@ -513,8 +513,20 @@ class StoredTable(TableMapping):
         refuse_reading_ahead(record, self.name)
         return self.tested
 
-    def __getitem__(self, key: Any) -> Any:
+    def found(self, key: Any) -> Any:
+        """Return the value of ``key`` as the current record sees it, or ABSENT."""
         # The usual case at once: tables have many attributes, so Python finds methods slowly.
+        reference = present_ref(None)
+        record: Any = reference() if reference is not None else None
+        if key.__class__ is str and record.__class__ is RecordEvent:
+            part: Any = self.parts.get(record.batch.number)
+            if part.__class__ is TablePartition:
+                cell = part.cells.get(key) or part.cell(key)
+                return cell.value if cell.fresh else part.read(cell)
+        return super().found(key)
+
+    def __getitem__(self, key: Any) -> Any:
+        # Without even that call, for a number or text that was used before.
         reference = present_ref(None)
         record: Any = reference() if reference is not None else None
         if record.__class__ is RecordEvent and key.__class__ is str:
@@ -522,7 +534,8 @@ class StoredTable(TableMapping):
             cell = part.cells.get(key) if part.__class__ is TablePartition else None
             if cell is not None and cell.fresh and cell.value is not ABSENT:
                 return cell.value
-        return super().__getitem__(key)
+        value = self.found(key)
+        return self.__missing__(key) if value is ABSENT else value
 
     def __setitem__(self, key: Any, value: Any) -> None:
         # As above: `part_for_write` finds nothing wrong, and the row was used before.

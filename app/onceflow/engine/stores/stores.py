@@ -17,6 +17,7 @@ the process.
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
 from collections.abc import Iterable, Mapping
@@ -62,6 +63,7 @@ class Stores:
         self._delete_retention_ms = DELETE_RETENTION_MS
         self._stores_max = 1
         self._families_max = 1
+        self._warned_index_bytes = 0
 
     @property
     def directory(self) -> Path:
@@ -159,13 +161,24 @@ class Stores:
         for path in sorted(self.directory.glob("*-*")):
             StoreDirectory(path).remove()
 
-    def measure(self) -> None:
-        """Measure the memory of all stores and the disk space that is left."""
+    def measure(self, index_bytes: int) -> None:
+        """Measure memory and free disk space; warn when the stores' indexes outgrow the cache."""
         if self.directory.exists():
             free_bytes = shutil.disk_usage(self.directory).free
             self._context.metrics.update(catalogue.DATA_DIRECTORY_FREE, free_bytes)
         if self._budget is not None:
             self._context.metrics.update(catalogue.ROCKSDB_BLOCK_CACHE, self._budget.cache_bytes())
+            if index_bytes > max(self._budget.total_bytes // 2, 2 * self._warned_index_bytes):
+                self._warned_index_bytes = index_bytes
+                log.warning(
+                    LogEvent.STATE_MEMORY_LOW,
+                    index_bytes=index_bytes,
+                    state_memory_bytes=self._budget.total_bytes,
+                    meaning="indexes and filters of the tables fill over half of the cache; once "
+                    "they no longer fit, each look-up takes ten times as long",
+                    action=f"set state_memory_bytes={math.ceil(4 * index_bytes / 2**20)}MiB, or "
+                    "start more workers",
+                )
 
 
 def stores_of(app: AppT) -> Stores:

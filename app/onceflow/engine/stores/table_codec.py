@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from faust.types import ModelT
 
-from onceflow.columns.jsontext import read_strictly
+from onceflow.columns.jsontext import read_strictly, write_plain
 from onceflow.columns.models import has_fields
 from onceflow.engine.records.codecs import value_decoder
 from onceflow.engine.records.declared import dumps_value, key_decoder, model_reader
@@ -69,7 +69,10 @@ class PlainCodec:
         if key.__class__ is bytes:
             return key
         if self._json_keys and key.__class__ is str:
-            return json_of(key)
+            try:
+                return write_plain(key)
+            except UnicodeEncodeError:
+                return json_of(key)
         encoded = self._registry.dumps_key(self._key_type, key, serializer=self._key_serializer)
         if encoded is None:
             message = f"Table {self.name}: the key cannot be None. Nothing was written."

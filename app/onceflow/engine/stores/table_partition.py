@@ -9,6 +9,8 @@ the object have no effect. Plain numbers and booleans cannot fail and are encode
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator
+from itertools import filterfalse, repeat
+from time import monotonic
 from typing import Any, Protocol
 
 from onceflow.decisions.ending import Dues
@@ -27,10 +29,17 @@ from onceflow.state.keys import (
 from onceflow.state.task_store import TaskStore
 
 CELLS_KEPT_MAX = 20_000
-"""Clean cells kept per table partition, about 300 bytes each, to save reading hot keys again."""
+"""Clean cells kept per table partition, to save reading hot keys again; see also `keep_cells`."""
 
-_AHEAD = 64
-"""Records whose rows are looked up together. A look-up of many keys takes half as long for each."""
+_CELL_BYTES = 350
+"""Memory that a cell takes with its key, without its row."""
+
+_AHEAD_MIN, _AHEAD_MAX = 64, 1_024
+"""Records whose rows are looked up together: the more, the less time each look-up takes. Their
+number doubles while the agent uses all of these rows."""
+
+_AHEAD_S = 0.003
+"""Duration of a look-up above which the next one is no larger: the event loop waits for each."""
 
 
 class _Absent:
@@ -133,12 +142,14 @@ class TablePartition(ByClock):
     Fields:
         ahead: rows of the store that were read ahead, until the epoch ends and may change them; by
             what their keys begin with.
+        ahead_records: how many records the next look-up is for, if all these rows are used.
         changed_bytes: approximate size of the epoch's changed keys and encoded values.
         cells: cells by key as the agent gives it; several keys may share one (see `cell`).
         panes: cells of recent windows by pane and key, for `WindowSet`.
         by_store_key: the same cells by store key. Invariant: one per key, so that no key has two
             values in an epoch.
         dirty: cells that the epoch changed.
+        row_bytes: size of the rows that were read or sealed since the cells were forgotten.
         stream_time: largest event time written so far, seconds; -inf before the first.
         settled_time: ``stream_time`` as of the last committed epoch.
         expiry: finds expired windows.
@@ -159,6 +170,7 @@ class TablePartition(ByClock):
 
     __slots__ = (
         "ahead",
+        "ahead_records",
         "by_store_key",
         "cells",
         "changed_bytes",
@@ -171,6 +183,7 @@ class TablePartition(ByClock):
         "head_bytes",
         "number",
         "panes",
+        "row_bytes",
         "settled_time",
         "store",
         "stream_time",
@@ -184,9 +197,10 @@ class TablePartition(ByClock):
         self.panes: dict[int, dict[str, list[Cell]]] = {}
         self.by_store_key: dict[bytes, Cell] = {}
         self.ahead: dict[bytes, dict[bytes, bytes | None]] = {}
+        self.ahead_records = _AHEAD_MIN
         self.head_bytes = BOUNDS_BYTES if codec.windowed else len(self.rows_from or b"")
         self.dirty: list[Cell] = []
-        self.changed_bytes = 0
+        self.changed_bytes = self.row_bytes = 0
         self.stream_time = float("-inf")
         self.settled_time = float("-inf")
         self.expiry = Expiry(store, codec.name)
@@ -203,9 +217,6 @@ class TablePartition(ByClock):
         cls = key.__class__
         of_key = key[0].__class__ if cls is tuple and self.codec.windowed else cls
         if of_key is str:
-            cell = self.cells.get(key)
-            if cell is not None:
-                return cell
             index = key
         elif of_key is int:
             index = (int, key)
@@ -219,15 +230,14 @@ class TablePartition(ByClock):
         return cell
 
     def _new_cell(self, key: Any, store_key: bytes) -> Cell:
-        codec = self.codec
-        row = self._stored(store_key)
-        if row is None:
+        row, mark = self._stored(store_key), b""
+        if key.__class__ not in _TOLD_BY_JSON:
+            mark = self.codec.key_mark(key)
             # A row that an earlier version wrote keeps its key as long as it lives.
-            former = codec.former_key(key)
+            former = self.codec.former_key(key) if row is None else None
             if former is not None:
                 row = self._stored(former)
                 store_key = store_key if row is None else former
-        mark = b"" if key.__class__ in _TOLD_BY_JSON else codec.key_mark(key)
         cell = self.by_store_key[store_key] = Cell(store_key, row, mark)
         return cell
 
@@ -237,6 +247,7 @@ class TablePartition(ByClock):
         if cell is None:
             row = self.store.get(self.codec.name, store_key)
             if row is not None:
+                self.row_bytes += len(row)
                 mark = row[: len(row) - len(row.lstrip())]
                 cell = self.by_store_key[store_key] = Cell(store_key, row, mark)
         return cell
@@ -254,32 +265,40 @@ class TablePartition(ByClock):
         reference = present_ref(None)
         record: Any = None if reference is None else reference()
         if record.__class__ is RecordEvent:
-            keys = self._next_keys(record.batch.run, record.index, store_key)
-            if len(keys) > 1 and store_key in keys:
-                wanted = [key for key in keys if key not in self.by_store_key]
+            head = store_key[: self.head_bytes]
+            records = self.ahead_records if self.ahead.get(head) == {} else _AHEAD_MIN
+            coming = slice(record.index, record.index + records)
+            wanted = self._next_keys(record.batch.run, coming, store_key)
+            if len(wanted) > 1 and wanted[0] == store_key:
+                began_s = monotonic()
                 found = self.store.get_many(self.codec.name, wanted)
-                rows = dict(zip(wanted, found, strict=True))
-                self.ahead[store_key[: self.head_bytes]] = rows
-                return rows.pop(store_key)
-        return self.store.get(self.codec.name, store_key)
+                is_quick = monotonic() - began_s < _AHEAD_S
+                self.ahead_records = min(2 * records, _AHEAD_MAX) if is_quick else records
+                self.ahead[head] = dict(zip(wanted[1:], found[1:], strict=True))
+                self.row_bytes += sum(map(len, filter(None, found)))
+                return found[0]
+        row = self.store.get(self.codec.name, store_key)
+        self.row_bytes += len(row or b"")
+        return row
 
-    def _next_keys(self, run: Run, index: int, store_key: bytes) -> dict[bytes, None]:
-        """Return the store keys of a record and the next ones; none if this is not the record's.
+    def _next_keys(self, run: Run, coming: slice, store_key: bytes) -> list[bytes]:
+        """Return the store keys of records that have no cells; none if this is not the first one's.
 
         In a table with windows, they are the keys of the same window.
         """
-        keys, head = run.keys[index : index + _AHEAD], store_key[: self.head_bytes]
-        present = keys[0]
+        present, head = run.keys[coming.start], store_key[: self.head_bytes]
         quote = _QUOTES.get(len(store_key) - len(head) - len(present)) if present else None
         if quote is None or b"%b%b%b%b" % (head, quote, present, quote) != store_key:
-            return {}
+            return []
+        keys = run.keys[coming]
         if self.codec.windowed:
             _, start_s, end_s = split_window_key(store_key)
             start_ms, end_ms = start_s * 1000, end_s * 1000
-            pairs = zip(keys, run.timestamps[index : index + _AHEAD], strict=True)
+            pairs = zip(keys, run.timestamps[coming], strict=True)
             keys = [key for key, at_ms in pairs if start_ms <= at_ms <= end_ms]
-        head += quote
-        return dict.fromkeys([head + key + quote for key in keys if key])
+        # Each key joins what stands before it and what stands behind it.
+        joined = map(bytes.join, filter(None, dict.fromkeys(keys)), repeat((head + quote, quote)))
+        return [*filterfalse(self.by_store_key.__contains__, joined)]
 
     def has(self, store_key: bytes) -> bool:
         """Return whether the key is in the table, as the epoch sees it."""
@@ -365,18 +384,11 @@ class TablePartition(ByClock):
 
     def changed_rows(self) -> SealedRows:
         """Return the rows that the epoch wrote or deleted."""
-        rows = SealedRows()
-        codec = self.codec
-        for cell in self.dirty:
-            rows.store_keys.append(cell.store_key)
-            rows.changelog_keys.append(codec.changelog_key(cell.store_key))
-            if cell.fresh and cell.value is ABSENT:
-                rows.values.append(None)
-            elif cell.row is not None:
-                rows.values.append(cell.row)
-            else:
-                cell.row = cell.mark + codec.encode_value(cell.value)
-                rows.values.append(cell.row)
+        rows, dirty = SealedRows(), self.dirty
+        rows.store_keys = [cell.store_key for cell in dirty]
+        rows.changelog_keys = [*map(self.codec.changelog_key, rows.store_keys)]
+        rows.values = [cell.row or self._row_of(cell) for cell in dirty]
+        self.row_bytes += sum(map(len, filter(None, rows.values)))
         return rows
 
     def changes(self, store_keys: list[bytes]) -> list[Change]:
@@ -426,7 +438,7 @@ class TablePartition(ByClock):
         self.settled_time = self.stream_time
         self.expiry.settle()
         if len(self.by_store_key) > CELLS_KEPT_MAX or self.expired.keys:
-            self._forget_cells()
+            self.forget_cells()
         self.expired.clear()
         self.ahead = {}
         self.end()
@@ -434,14 +446,16 @@ class TablePartition(ByClock):
     def end(self) -> None:
         """Forget what a kind of table has for one epoch; called whatever its outcome is."""
 
-    def _forget_cells(self) -> None:
+    def forget_cells(self) -> None:
+        """Free all cells; their rows are read again when they are needed. Only between epochs."""
         self.cells.clear()
         self.by_store_key.clear()
+        self.row_bytes = 0
         self.panes = {}  # not cleared: `WindowSet.current` notices another object
 
     def drop(self) -> None:
         """Drop all cells, because the epoch was aborted."""
-        self._forget_cells()
+        self.forget_cells()
         self.dirty.clear()
         self.changed_bytes = 0
         self.expired.clear()
@@ -521,3 +535,19 @@ class TablePartition(ByClock):
             value = cell.value if cell.fresh else self.read(cell)
             if value is not ABSENT:
                 yield store_key, cell.row or cell.mark, value
+
+
+def keep_cells(parts: Iterable[TablePartition], bytes_max: int) -> None:
+    """Free the cells of the largest partitions until the rest fits; call it after `settle`."""
+    sizes = {
+        part: part.row_bytes + _CELL_BYTES * len(part.by_store_key)
+        for part in parts
+        if part.by_store_key
+    }
+    excess_bytes = sum(sizes.values()) - bytes_max
+    for part in sorted(sizes, key=sizes.__getitem__, reverse=True) if excess_bytes > 0 else ():
+        part.forget_cells()
+        part.end()
+        excess_bytes -= sizes[part]
+        if excess_bytes <= 0:
+            return

@@ -291,8 +291,7 @@ class Tasks:
 
     def measure(self) -> None:
         """Update the gauges of stores and event time."""
-        self._opened_by.measure()
-        update = self._context.metrics.update
+        update, index_bytes = self._context.metrics.update, 0
         for task, store in self._stores():
             label = task_name(task.id)
             for name, source in self._tables(task.id).items():
@@ -305,6 +304,8 @@ class Tasks:
                 pending_bytes = sizes.pending_compaction_bytes
                 update(catalogue.ROCKSDB_PENDING_COMPACTION, pending_bytes, label, name)
                 update(catalogue.ROCKSDB_BACKGROUND_ERRORS, sizes.background_errors, label, name)
+                index_bytes += sizes.index_bytes
+        self._opened_by.measure(index_bytes)
 
     def apply(self, sealed: Sealed, held: frozenset[Partition]) -> None:
         """Write a committed epoch into the stores of tasks that this worker still owns.

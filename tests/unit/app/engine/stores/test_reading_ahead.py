@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from datetime import UTC, datetime
 
@@ -97,3 +98,35 @@ async def test_rows_of_windows_and_sessions_are_looked_up_together(tmp_path, loo
             assert layout == "of one day" or max(map(len, looked_up)) > len(KEYS) // 2
             assert seen == numbers[: len(seen)], turn
         assert len(seen) == len(numbers)
+
+
+@pytest.mark.parametrize(
+    ("quick_s", "every", "sizes"),
+    [
+        (math.inf, 1, [64, 128, 256, 512, 40]),
+        (0.0, 1, [64] * 15 + [40]),
+        (math.inf, 2, [64] * 15 + [40]),
+    ],
+    ids=["all used", "slow disk", "half used"],
+)
+async def test_look_ups_grow_while_they_are_quick_and_all_rows_are_used(
+    tmp_path, looked_up, monkeypatch, quick_s, every, sizes
+):
+    monkeypatch.setattr(table_partition, "_AHEAD_S", quick_s)
+    app = onceflow.App("ahead", topic_partitions=1)
+    events = app.topic("events", key_type=str, value_serializer="json")
+    counts = app.Table("counts", default=int)
+
+    @app.agent(events)
+    async def count(stream):
+        async for key, value in stream.items():
+            if value % every == 0:
+                counts[key] += value
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for _ in range(2):
+            looked_up.clear()
+            await driver.feed_many(events, [(f"c{number}", number) for number in range(1_000)])
+            await driver.settle()
+            assert [*map(len, looked_up)] == sizes
+        assert driver.table("counts") == {f"c{n}": 2 * n for n in range(0, 1_000, every)}

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import math
+import sys
 
 import faust
+import orjson
 import pytest
 
 from harness.table_driver import SOURCE, TableDriver, make_app
+from onceflow.engine.records.json_codec import json_of
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import ConfigError, OutsideRecord, StaleAttempt, TopologyError
 from onceflow.ids import Stamp
@@ -140,3 +143,41 @@ def test_the_partitioner_and_changelog_callbacks_are_refused(app):
         app.Table("t", use_partitioner=True)
     with pytest.raises(ConfigError, match="on_changelog_event"):
         app.Table("u", on_changelog_event=print)
+
+
+def test_keys_of_text_have_the_bytes_that_orjson_gives_them(app, tmp_path):
+    table = app.Table("t")
+    TableDriver(app, tmp_path).open()
+    codec = table.codec()
+    text = "".join(map(chr, [*range(0xD800), *range(0xE000, sys.maxunicode + 1)]))
+    assert codec.store_key(text) == orjson.dumps(text)
+    assert codec.store_key("half \ud83d") == b'"half \\ud83d"'
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        [],
+        {},
+        [1, -(2**63), 2**64 - 1, 2**70, True, None, 'é\n\x7f"'],
+        ["half \ud83d"],
+        ["__faust"],
+        {"a": 1, "b": None, "é": "\u2028"},
+        {"__faust": 1},
+        {1: "one"},
+    ],
+    ids=ascii,
+)
+async def test_a_flat_list_or_mapping_is_a_copy_with_the_bytes_of_any_other(app, tmp_path, value):
+    table = app.Table("t")
+    driver = TableDriver(app, tmp_path).open()
+    with driver.record():
+        given = value.copy()
+        table["k"] = given
+        given.clear()
+        assert table["k"] == value
+        table["k"].clear()
+        assert table["k"] == value
+    [(_, row)] = (await driver.commit())[("t", 0)]
+    assert row.strip() == json_of(value)
+    assert table["k"] == value
