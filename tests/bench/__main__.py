@@ -30,7 +30,7 @@ from bench.contestants import BESIDE, GROWTH, LARGE_STATE_BY_TIME, UNMEASURED  #
 from bench.nexmark import PREFIX  # noqa: E402
 from bench.places import CACHE  # noqa: E402
 from bench.rounds import Bench, Size  # noqa: E402
-from bench.table import GOALS, MEASURES, medians, render, verdicts  # noqa: E402
+from bench.table import MEASURES, goals_with, medians, render, verdicts  # noqa: E402
 from onceflow.localkafka import LocalKafka  # noqa: E402
 
 HEAP_MB = 2_048
@@ -53,7 +53,9 @@ def parse(arguments):
     parser = argparse.ArgumentParser(prog="bench", description=__doc__.splitlines()[0])
     parser.add_argument("--events", type=int, help=f"of the full input; {FULL.events:,}")
     parser.add_argument("--restored", type=int, help=f"records of a changelog; {FULL.restored:,}")
-    parser.add_argument("--rows", type=int, help=f"of a large table; {FULL.rows:,}")
+    parser.add_argument(
+        "--rows", type=int, nargs="+", help=f"of a large table, and of larger ones; {FULL.rows:,}"
+    )
     parser.add_argument("--row-bytes", type=int, help=f"of each row's value; {FULL.row_bytes}")
     parser.add_argument("--rounds", type=int, help=f"interleaved; {ROUNDS}")
     parser.add_argument(
@@ -68,7 +70,9 @@ def parse(arguments):
 def size_of(options):
     """How much is to be done."""
     size = QUICK if options.quick else FULL
-    named = {name: getattr(options, name) for name in ("restored", "rows", "row_bytes")}
+    named = {name: getattr(options, name) for name in ("restored", "row_bytes")}
+    if options.rows:
+        named |= {"rows": options.rows[0], "more_rows": tuple(options.rows[1:])}
     size = replace(size, **{name: value for name, value in named.items() if value is not None})
     if options.events is None:
         return size
@@ -141,10 +145,12 @@ def main(arguments):
                 lines.append(line)
                 write(line)
                 say(f"round {number}: {orjson.dumps(line).decode()}")
-        found, full = medians(lines, MEASURES), size.events >= FULL.events
-        reached = verdicts(found, GOALS, full=full)
+        found, goals = medians(lines, MEASURES), goals_with(size.more_rows)
+        is_of_state = all(name.startswith("state-") for name, _, _ in turns)
+        full = size.changes >= FULL.changes if is_of_state else size.events >= FULL.events
+        reached = verdicts(found, goals, full=full)
         write({"name": "medians", "medians": found, "goals": reached})
-    say("\n" + render(lines, [(name, title) for name, title, _ in turns], full=full))
+    say("\n" + render(lines, [(name, title) for name, title, _ in turns], goals, full=full))
     say(f"\nJSON lines: {output}; load average over the last minute: {os.getloadavg()[0]:.1f}")
     return 0 if all(line.get("verified") or "not_run" in line for line in lines) else 1
 

@@ -11,7 +11,8 @@ import os
 import tempfile
 import uuid
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import product
 from pathlib import Path
 
 from bench.contestants import (
@@ -41,7 +42,8 @@ from bench.watch import CommittedOffsets, watch
 @dataclass(frozen=True)
 class Size:
     """How much is done: events of the full input, records restored, seconds of latency, events of
-    Nexmark and of the whole application, rows of a large table, their bytes and how many change."""
+    Nexmark and of the whole application, rows of a large table and of larger ones, their bytes
+    and how many change."""
 
     events: int
     restored: int
@@ -49,6 +51,7 @@ class Size:
     nexmark: int = 1_000_000
     pipeline: int = 200_000
     rows: int = 1_000_000
+    more_rows: tuple[int, ...] = ()
     row_bytes: int = 60
     changes: int = 500_000
     bound_s: float = 300.0
@@ -84,11 +87,11 @@ class Bench:
                 found.append((f"latency-{name}-{kind}", title, self._latency, arguments))
         title = f"ours, {self._size.restored:,} records of 60 bytes"
         found.append((RESTORING.name, title, self._restored, ()))
-        for kind, choose in KINDS.items():
-            for each in LARGE_STATE:
-                title = f"{each.title}: {self._size.rows:,} rows, {kind} keys"
-                name = each.name.replace("rows", kind)
-                found.append((name, title, self._large_state, (each, choose)))
+        sizes = self._size.rows, *self._size.more_rows
+        for (kind, choose), rows, each in product(KINDS.items(), sizes, LARGE_STATE):
+            title = f"{each.title}: {rows:,} rows, {kind} keys"
+            name = each.name.replace("rows", kind) + ("" if rows == sizes[0] else f"-{rows}")
+            found.append((name, title, self._large_state, (each, rows, choose)))
         found.append(
             ("pipeline", "ours, a whole application with its sinks", self._pipeline.measure, ())
         )
@@ -158,16 +161,16 @@ class Bench:
             self._restore = restore
         return self._restore.measure()
 
-    def _large_state(self, contestant, choose):
-        if contestant not in self._states:
+    def _large_state(self, contestant, rows, choose):
+        if (contestant, rows) not in self._states:
             prepared = self._prepare(contestant)
             job = self._new_job(contestant.name, None, COMMIT_MS)
             start = functools.partial(_process, contestant, prepared)
-            state = State(job, start, self._size, contestant.read)
-            self._say(f"making {self._size.rows:,} rows")
+            state = State(job, start, replace(self._size, rows=rows), contestant.read)
+            self._say(f"making {rows:,} rows")
             state.prepare()
-            self._states[contestant] = state
-        return self._states[contestant].measure(choose)
+            self._states[contestant, rows] = state
+        return self._states[contestant, rows].measure(choose)
 
     def _prepare(self, contestant):
         """Install or build, once; a contestant that is missing is missing in every round."""

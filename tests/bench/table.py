@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import statistics
 from dataclasses import dataclass
+from itertools import product
 
 MEASURES = (
     "per_wall_s",
@@ -28,6 +29,9 @@ class Goal:
     at_most: bool = False
 
 
+KEPT_RATES = {"new": 0.8, "skewed": 0.8, "even": 0.5}
+"""By the kind of keys: how much of its rate an agent keeps with a larger table."""
+
 GOALS = (
     Goal("batch-1k", "per_cpu_s", 400_000),
     Goal("batch-1k", "per_wall_s", 350_000),
@@ -41,13 +45,20 @@ GOALS = (
     Goal("latency-batch-100", "p99_ms", 1, "latency-streams-100", at_most=True),
     Goal("latency-batch-20", "p99_ms", 0.7, "latency-streams-20", at_most=True),
     Goal("latency-batch-lone", "p50_ms", 30, at_most=True),
-    *(
-        Goal(f"state-{kind}", "per_cpu_s", 2, f"state-{kind}-streams")
-        for kind in ("new", "skewed", "even")
-    ),
+    *(Goal(f"state-{kind}", "per_cpu_s", 2, f"state-{kind}-streams") for kind in KEPT_RATES),
     Goal("restore", "per_wall_s", 300_000),
     Goal("restore", "peak_rss_mb", 600, at_most=True),
 )
+
+
+def goals_with(more_rows):
+    """The goals of a run that has larger tables as well."""
+    found = [*GOALS]
+    for rows, (kind, kept) in product(more_rows, KEPT_RATES.items()):
+        name = f"state-{kind}"
+        found.append(Goal(f"{name}-{rows}", "per_cpu_s", kept, name))
+        found.append(Goal(f"{name}-{rows}", "per_cpu_s", 2, f"{name}-streams-{rows}"))
+    return found
 
 
 VERDICTS = {True: "holds", False: "MISSED", None: "(too short a run to tell)"}
@@ -121,7 +132,7 @@ def _holds(goal, value):
     return value <= goal.bound if goal.at_most else value >= goal.bound
 
 
-def render(lines, titles, *, full=True):
+def render(lines, titles, goals=GOALS, *, full=True):
     """The tables as text: medians by contestant, then the goals."""
     found, text = medians(lines, MEASURES), []
     head = ("", "events/s wall", "events/s CPU", "peak MB", "disk MB", "p50 ms", "p99 ms", "runs")
@@ -136,7 +147,7 @@ def render(lines, titles, *, full=True):
         text.append(_columns([("phases of epochs, p50 / p99 ms", *names), *rows]))
     reached = [
         (row["goal"], row["wanted"], _number(row["value"]), VERDICTS[row["holds"]])
-        for row in verdicts(found, GOALS, full=full)
+        for row in verdicts(found, goals, full=full)
     ]
     if reached:
         text.append(_columns([("goal", "wanted", "measured", ""), *reached]))

@@ -14,7 +14,7 @@ from bench.places import CACHE, TESTS
 from bench.restore import row
 from bench.rounds import Bench, Size
 from bench.state import KINDS, State, customer, text
-from bench.table import GOALS, MEASURES, medians, render, verdicts
+from bench.table import GOALS, MEASURES, goals_with, medians, render, verdicts
 from bench.verify import last_counts, last_results, windows_of, wrong_rows
 
 EVENTS = [
@@ -171,3 +171,14 @@ def test_an_app_that_measures_nothing_counts_nothing():
     )
     assert "# HELP onceflow_records_consumed_total" in done.stdout
     assert "onceflow_records_consumed_total{" not in done.stdout
+
+
+def test_a_larger_table_is_compared_with_the_first_one_and_with_its_peer():
+    names = {
+        name for name, _, _ in Bench("", CACHE, Size(1, 1, 1.0, more_rows=(9,)), print).turns()
+    }
+    rates = {"state-even": 100, "state-even-9": 60, "state-even-streams-9": 40}
+    assert rates.keys() <= names
+    found = {name: {"per_cpu_s": rate} for name, rate in rates.items()}
+    judged = [(each["value"], each["holds"]) for each in verdicts(found, goals_with((9,)))]
+    assert judged == [(0.6, True), (1.5, False)]
