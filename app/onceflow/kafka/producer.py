@@ -134,6 +134,8 @@ class TransactionalProducer:
             self._producer: Producer | None = Producer(settings)
         self._fatal: KafkaError | None = None
         self._errors_at_begin = 0
+        refused_bytes = int(settings.get("message.max.bytes", _SMALL_BYTES * 2))
+        self._small_bytes = min(_SMALL_BYTES, refused_bytes - _OVERHEAD_BYTES)
         self._held: list[tuple[Any, ...]] = []
         """Small records for the client, as the arguments of its call; see `produce`."""
 
@@ -192,7 +194,7 @@ class TransactionalProducer:
             partition is headers is on_delivery is None
             and value.__class__ is bytes
             and (key is None or key.__class__ is bytes)
-            and len(value or b"") + len(key or b"") < _SMALL_BYTES
+            and len(value or b"") + len(key or b"") < self._small_bytes
             and len(held) < _HELD_MAX * 2
         ):
             if timestamp_ms is None:
@@ -204,6 +206,25 @@ class TransactionalProducer:
         if not self._hand_over(topic):
             raise ProducerFull(f"the producer's queue is full ({self.queued} records wait)")
         enqueue(self._client, topic, value, key, partition, timestamp_ms, headers, on_delivery)
+
+    def savepoint(self) -> Callable[[], bool]:
+        """Return a function that takes back the records that are added from now on.
+
+        It returns False if one of them is with the client already, which takes nothing back.
+
+        Raises:
+            TransactionAborted, Fenced, OutcomeUnknown: the transaction cannot commit any more.
+        """
+        if len(self._held) > _HELD_MAX // 2:
+            self._hand_over("its topics")
+        held, records = self._held, len(self._held)
+
+        def roll_back() -> bool:
+            if held is self._held:  # each record that goes to the client replaces the list
+                del held[records:]
+            return held is self._held
+
+        return roll_back
 
     def _hand_over(self, topic: str) -> bool:
         """Hand the held records to the client; return whether it had room for all.
@@ -257,7 +278,7 @@ class TransactionalProducer:
             SerializationError: a record is too large; those before it are in the transaction.
             TransactionAborted, Fenced, OutcomeUnknown: the transaction cannot commit any more.
         """
-        if self._held and not self._hand_over(topic):
+        if not self._hand_over(topic):
             return 0
         left = iter(values)
         # Half of what `produce_batch` takes, which wants a mapping for each record.
@@ -529,9 +550,12 @@ class TransactionalProducer:
 _HELD_MAX: Final = 256
 """Records handed over together; the rest goes when the transaction is flushed."""
 
-_SMALL_BYTES: Final = 900
-"""Below what the client refuses as too large, however it is set up: its `message.max.bytes` is at
-least 1,000. So no record can be refused later than at its own send."""
+_SMALL_BYTES: Final = 16_000
+"""Size of key and value up to which a record is held."""
+
+_OVERHEAD_BYTES: Final = 100
+"""More than the client adds to key and value before it compares a record with `message.max.bytes`.
+Records near that bound are not held, so that none is refused later than at its own send."""
 
 
 def fence(config: ClientConfig, transactional_id: str, timeout_s: float) -> None:

@@ -413,6 +413,17 @@ class MemoryTransactions:
             self._entries.append(Entry(topic, key, value, partition, at_ms if at_ms >= 0 else None))
         return len(keys)
 
+    def savepoint(self) -> Callable[[], bool]:
+        """Return a function that takes back later records, unless they ask for a report."""
+        records, reports = len(self._entries), len(self._reports)
+
+        def roll_back() -> bool:
+            if len(self._reports) == reports:
+                del self._entries[records:]
+            return len(self._entries) == records
+
+        return roll_back
+
     def poll(self) -> int:
         """Serve nothing: reports are made by the commit."""
         return 0

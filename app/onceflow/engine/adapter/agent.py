@@ -287,8 +287,10 @@ class Agent(faust.Agent):
         _current_agent.set(self)
         _current_actor.set(aref)
         agent_begins()
+        runtime = runtime_of(self.app)
+        undo_until_s = runtime.failures.undo_until_s.get(self.name, 0.0)
         try:
-            await held_between(coro, runtime_of(self.app).gate, current_record)
+            await held_between(coro, runtime.gate, current_record, undo_until_s)
         except asyncio.CancelledError as error:
             if self.should_stop:
                 raise
@@ -304,7 +306,7 @@ class Agent(faust.Agent):
             await self._report(cast("Stream", aref.stream.get_active_stream()), error)
         else:
             # Perhaps it never read, because it is switched off: then it regroups nothing.
-            runtime_of(self.app).regrouping.discard(self.name)
+            runtime.regrouping.discard(self.name)
             if type(current_event_ref.get(None)) is not AgentRef and not self.should_stop:
                 self.add_future(self._read_on(aref))
 

@@ -48,7 +48,7 @@ def with_grace(table: StoredTable, grace: Any, *, has_key_index: bool) -> GraceW
     return GraceWrapper(table)
 
 
-class GracePartition(TablePartition):
+class GracePartition(TablePartition, is_undoable=True):
     """One partition of a table whose windows close for good.
 
     Fields:

@@ -21,6 +21,7 @@ from onceflow.engine.records.caused_times import EVENT_TIME
 from onceflow.engine.records.gate import EpochFate
 from onceflow.engine.records.reader import Batch, Reader, Suspected, handed_out_with
 from onceflow.engine.records.subscription import Subscription, message_of
+from onceflow.engine.records.undo import Undo
 from onceflow.errors import ConfigError
 
 current_event_ref: ContextVar[ref[Event] | None] = faust.streams._current_event  # pyright: ignore  # noqa: PGH003, SLF001
@@ -47,7 +48,7 @@ class RecordEvent(Event):
 
     ``live`` is true until the agent asks for the next record: only until then can writes and sends
     be attributed to this one. If the record is given up before, it is None until then.
-    ``has_effects`` is set by the first send or write; see `is_untouched`.
+    ``has_effects`` is set by the first send or write; see `is_untouched`, and `Undo`.
     """
 
     __slots__ = (
@@ -63,7 +64,7 @@ class RecordEvent(Event):
 
     batch: Batch
     channel: Subscription
-    has_effects: bool
+    has_effects: bool | Undo
     index: int
     live: bool | int | None
 

@@ -36,6 +36,7 @@ from onceflow.engine.records.lockstep import go_first, order, too_long
 from onceflow.engine.records.reader import Acks, Batch, Blamed, HandedOut, Reader, Suspected
 from onceflow.engine.records.run_parts import part_of
 from onceflow.engine.records.subscription import Subscription, explained
+from onceflow.engine.records.undo import Undo
 from onceflow.errors import (
     ConfigError,
     DataAtRisk,
@@ -67,6 +68,9 @@ _NOT_THE_RECORD = (ConfigError, DataAtRisk, InvariantViolation)
 
 _OF_THE_ATTEMPT = (StaleAttempt, TransactionAborted, OutcomeUnknown, Fenced)
 """Errors that end an attempt; its records are processed again."""
+
+_UNDO_S = 60.0
+"""How long an agent's records take savepoints after one of them has failed with effects."""
 
 
 def options_of(
@@ -106,6 +110,7 @@ class Failures(EndsWithEpoch):
         at_closing: records that were in hand when the gate closed last.
         handled, handled_at: the last error that an agent raised, and its attempt. The agent and a
             task that it started may both report the same error.
+        undo_until_s: per agent, until when its records take savepoints, on the monotonic clock.
         seals_failed: seals that failed in a row; 0 again after a commit.
         let_rest: holds a partition back for a while, after one of its records has cost an attempt.
     """
@@ -123,6 +128,7 @@ class Failures(EndsWithEpoch):
         self.at_closing: list[HandedOut] = []
         self.handled: BaseException | None = None
         self.handled_at: Stamp | None = None
+        self.undo_until_s: dict[str, float] = {}
         self.seals_failed = 0
         self.here = EndingHere(self.context, self.gate, self.inbox, self.policy, self.letters)
         self.gate.untimed = self._untimed
@@ -233,6 +239,7 @@ class Failures(EndsWithEpoch):
         fault = Fault(narrowed(held, error), record, error)
         was_given_up = record.live is None
         can_go_on = self.here.can_go_on(reader, record, held.blamed)
+        self._undo(record, held, is_restarted_alone=can_go_on)
         if can_go_on and (was_given_up or self.here.can_end(fault)):
             if held.blamed.records > 1:
                 self.here.leave_out(fault, held.blamed)
@@ -249,6 +256,21 @@ class Failures(EndsWithEpoch):
             self._abort(failure.partition, fault.suspected.stamp, Replay())
         else:
             self._handle(fault.suspected, error)
+
+    def _undo(self, record: RecordEvent, held: Suspected, *, is_restarted_alone: bool) -> None:
+        """Take back the effects of a record that failed, if that spares the epoch its abort.
+
+        A suspect is left to `Isolation`, which has counted its attempt.
+        """
+        if record.is_untouched:
+            return
+        self.undo_until_s[held.agent] = time.monotonic() + _UNDO_S
+        undo, is_suspect = record.has_effects, held.blamed.partition in self.policy.suspected
+        if isinstance(undo, Undo):
+            is_single = held.blamed.records == 1 and record.live is True
+            if is_restarted_alone and is_single and not is_suspect:
+                undo.roll_back()
+            undo.keep()
 
     def _try_again(
         self, fault: Fault, record: RecordEvent, kind: FailureKind | None = None

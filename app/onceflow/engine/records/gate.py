@@ -33,6 +33,8 @@ from onceflow.ids import Partition, Stamp
 if TYPE_CHECKING:
     from faust.types import AppT
 
+    from onceflow.engine.records.undo import Undo
+
 
 _NO_BOUND = 2**63 - 1
 
@@ -401,6 +403,7 @@ class Gate:
         strayed: called with the batch of a record that belongs to another partition, by each of its
             readers.
         targets: positions that the epoch must reach before it ends (records tried alone).
+        undo: of the actor that runs at this moment, if its agent has failed lately; else None.
         untimed: called with the batch of a record without event time, by each of its readers.
         only: partitions that may be read in this epoch; None is all.
     """
@@ -421,6 +424,7 @@ class Gate:
         self.given_up: Callable[[Batch, str], None] = _ignore
         self.rested: Callable[[Cursor], None] = _nothing
         self.strayed: Callable[[Batch], None] = _ignore
+        self.undo: Undo | None = None
         self.untimed: Callable[[Batch, str], None] = _ignore
         self.stamp = stamp
         self.opened = asyncio.Event()

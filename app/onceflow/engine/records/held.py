@@ -11,12 +11,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from functools import partial
+from time import monotonic
 from types import coroutine
 from typing import TYPE_CHECKING, Any
 
 from onceflow.engine.records.gate import Cursor, Gate, limit
 from onceflow.engine.records.lockstep import go_first, goes_first_again
 from onceflow.engine.records.reader import HELD
+from onceflow.engine.records.undo import Undo
 from onceflow.errors import StaleAttempt
 
 if TYPE_CHECKING:
@@ -91,16 +93,34 @@ def _untouched(cursor: Cursor) -> RecordEvent | None:
     return record if is_carried and record.live is True and record.is_untouched else None
 
 
+def _with_undo(resume: Callable[[], Any], gate: Gate) -> Any:
+    """Run an actor until it waits. If it raises, its last record keeps its savepoints."""
+    undo = gate.undo = Undo()
+    try:
+        waited_for = resume()
+    finally:
+        gate.undo = None
+        undo.release()
+    undo.keep()
+    return waited_for
+
+
 @coroutine
 def held_between(
-    running: Awaitable[None], gate: Gate, present: Callable[[], RecordEvent | None]
+    running: Awaitable[None],
+    gate: Gate,
+    present: Callable[[], RecordEvent | None],
+    undo_until_s: float,
 ) -> Generator[Any, Any, None]:
-    """Run an actor, which goes on only while its ``present`` record is not held."""
+    """Run an actor, which goes on only while its ``present`` record is not held.
+
+    Until ``undo_until_s`` on the monotonic clock, its records take savepoints; see `undo`.
+    """
     steps: Any = running.__await__()
     resume: Callable[[], Any] = partial(next, steps)
     while True:
         try:
-            waited_for = resume()
+            waited_for = resume() if monotonic() > undo_until_s else _with_undo(resume, gate)
         except StopIteration:
             return
         try:

@@ -110,7 +110,7 @@ class _Watched:
     def __init__(self, transaction: TransactionalProducer, refused: RefusedSends) -> None:
         self._transaction = transaction
         self._refused = refused
-        self.poll = transaction.poll
+        self.poll, self.savepoint = transaction.poll, transaction.savepoint
 
     @property
     def queued(self) -> int:

@@ -38,6 +38,7 @@ from onceflow.engine.records.gate import EpochFate, Gate
 from onceflow.engine.records.held import refuse_held
 from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
 from onceflow.engine.records.pending_sends import Accepted, AcceptedByTopic, Pace, PendingSend
+from onceflow.engine.records.undo import Savepoint
 from onceflow.errors import (
     ApplicationEnded,
     ConfigError,
@@ -149,7 +150,8 @@ class Sender(EndsWithEpoch):
         transaction = self.transaction
         if transaction is None or not event.live or event.batch.stamp is not self.gate.stamp:
             raise self._too_late(event, topic)
-        event.has_effects = True
+        undo = self.gate.undo
+        event.has_effects = undo is None or undo.before(event, transaction, _savepoint_of)
         try:
             transaction.produce(topic, value, key, partition, timestamp_ms, headers)
         except ProducerFull:
@@ -561,6 +563,10 @@ class Sender(EndsWithEpoch):
         """Return and reset how many records were produced per topic (for metrics)."""
         produced, self.produced = self.produced, {}
         return produced.items()
+
+
+def _savepoint_of(transaction: TransactionalProducer) -> Savepoint:
+    return Savepoint(transaction.savepoint())
 
 
 def takes_batches(sender: Sender, topic: str, timestamps_ms: Sequence[int] | None) -> bool:

@@ -48,7 +48,7 @@ from onceflow.engine.stores.seal import SealedRows
 from onceflow.engine.stores.stored_kind import has_other_kind
 from onceflow.engine.stores.stores import stores_of
 from onceflow.engine.stores.table_codec import PlainCodec
-from onceflow.engine.stores.table_partition import ABSENT, TablePartition
+from onceflow.engine.stores.table_partition import ABSENT, TablePartition, savepoint_of
 from onceflow.errors import ConfigError, OutsideRecord, StaleAttempt, TopologyError
 from onceflow.state.keys import BOUNDS_BYTES
 from onceflow.state.restore import KeyLayout
@@ -466,8 +466,9 @@ class StoredTable(TableMapping):
             )
         if record.batch.partition.topic not in self._verified:
             self._verify(record)
-        record.has_effects = True
-        return self.parts[record.batch.number]
+        part, undo = self.parts[record.batch.number], self.gate.undo
+        record.has_effects = undo is None or undo.before(record, part, savepoint_of)
+        return part
 
     def _verify(self, record: RecordEvent) -> None:
         """Refuse a source topic whose records fall into other partitions than the table's.
@@ -542,11 +543,11 @@ class StoredTable(TableMapping):
         reference = present_ref(None)
         record: Any = reference() if reference is not None else None
         if record.__class__ is RecordEvent and key.__class__ is str and record.live:
-            batch = record.batch
-            if batch.stamp is self.gate.stamp and batch.partition.topic in self._verified:
+            batch, gate = record.batch, self.gate
+            if batch.stamp is gate.stamp and batch.partition.topic in self._verified:
                 part = self.parts[batch.number]
                 cell = part.cells.get(key) if part.__class__ is TablePartition else None
-                if cell is not None:
+                if cell is not None and gate.undo is None:
                     record.has_effects = True
                     part.write(cell, value)
                     return

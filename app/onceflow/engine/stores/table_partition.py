@@ -16,6 +16,7 @@ from typing import Any, Protocol
 from onceflow.decisions.ending import Dues
 from onceflow.decisions.table_joins import Change
 from onceflow.engine.records.event import RecordEvent, present_ref
+from onceflow.engine.records.undo import Savepoint
 from onceflow.engine.stores.by_clock import ByClock, ExpiredRows, Expiry, StoredGrace
 from onceflow.engine.stores.seal import SealedRows
 from onceflow.kafka.records import Run
@@ -150,6 +151,7 @@ class TablePartition(ByClock):
             values in an epoch.
         dirty: cells that the epoch changed.
         row_bytes: size of the rows that were read or sealed since the cells were forgotten.
+        saved: row, value and freshness of changed cells as of a savepoint; None without one.
         stream_time: largest event time written so far, seconds; -inf before the first.
         settled_time: ``stream_time`` as of the last committed epoch.
         expiry: finds expired windows.
@@ -167,6 +169,8 @@ class TablePartition(ByClock):
     """Whether its rows hold more than a value: objects that are replaced, and never changed."""
     alarm: bytes | None = None
     """The value of alarms, if rows have them. It shows the kind, so each row must have an alarm."""
+    is_undoable = True
+    """Whether a record changes nothing but cells and ``stream_time``. Subclasses have to say so."""
 
     __slots__ = (
         "ahead",
@@ -184,10 +188,14 @@ class TablePartition(ByClock):
         "number",
         "panes",
         "row_bytes",
+        "saved",
         "settled_time",
         "store",
         "stream_time",
     )
+
+    def __init_subclass__(cls, *, is_undoable: bool = False) -> None:
+        cls.is_undoable = is_undoable
 
     def __init__(self, codec: TableCodec, number: int, store: TaskStore) -> None:
         self.codec = codec
@@ -201,6 +209,7 @@ class TablePartition(ByClock):
         self.head_bytes = BOUNDS_BYTES if codec.windowed else len(self.rows_from or b"")
         self.dirty: list[Cell] = []
         self.changed_bytes = self.row_bytes = 0
+        self.saved: dict[Cell, tuple[bytes | None, Any, bool]] | None = None
         self.stream_time = float("-inf")
         self.settled_time = float("-inf")
         self.expiry = Expiry(store, codec.name)
@@ -337,6 +346,8 @@ class TablePartition(ByClock):
         Raises:
             Exception: from the table's serializer; the current record is to blame.
         """
+        if self.saved is not None:
+            self.saved.setdefault(cell, (cell.row, cell.value, cell.fresh))
         cls = value.__class__
         stable = cls in self.codec.stable
         # A number that certainly can be encoded is encoded once, at the seal: integers that fit
@@ -367,6 +378,8 @@ class TablePartition(ByClock):
 
     def hold(self, cell: Cell, content: Any) -> None:
         """Set what a row holds; it is encoded at the seal."""
+        if self.saved is not None:
+            self.saved.setdefault(cell, (cell.row, cell.value, cell.fresh))
         cell.row, cell.value, cell.fresh = None, content, True
         if not cell.dirty:
             cell.dirty = True
@@ -535,6 +548,28 @@ class TablePartition(ByClock):
             value = cell.value if cell.fresh else self.read(cell)
             if value is not ABSENT:
                 yield store_key, cell.row or cell.mark, value
+
+
+def savepoint_of(part: TablePartition) -> Savepoint | None:
+    """Return a savepoint of a partition; None if its kind has none."""
+    if not part.is_undoable:
+        return None
+    saved = part.saved = {}
+    dirty, changed_bytes, stream_time = len(part.dirty), part.changed_bytes, part.stream_time
+
+    def roll_back() -> bool:
+        for cell, before in saved.items():
+            cell.row, cell.value, cell.fresh = before
+        for cell in part.dirty[dirty:]:
+            cell.dirty = False
+        del part.dirty[dirty:]
+        part.changed_bytes, part.stream_time = changed_bytes, stream_time
+        return True
+
+    def release() -> None:
+        part.saved = None
+
+    return Savepoint(roll_back, release)
 
 
 def keep_cells(parts: Iterable[TablePartition], bytes_max: int) -> None:
