@@ -239,7 +239,8 @@ ON_REQUEST = (
         for broken, title in (
             ("", "ours, agent with a Record and a table"),
             ("typing-error", "the same beside an agent that raises AttributeError"),
-            ("after-a-write", "the same beside one that writes to a table before it raises"),
+            ("after-a-write", "the same beside one that writes and sends before it raises"),
+            ("after-a-wait", "the same beside one that writes, waits and raises"),
             ("away", "the same beside an agent whose service is away"),
             ("hangs", "the same beside an agent whose call hangs"),
         )

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 import time
+from contextlib import suppress
 
 import pytest
 
@@ -489,6 +490,52 @@ async def test_a_record_too_large_is_blamed_and_the_rest_commits(admin, make, bl
         producer.produce_many(topic, 0, [None, None], [b"fine", b"x" * 2_000_000])
     end = await blocking(producer.commit_transaction, FAR_S)
     assert end.outcome is EndOutcome.COMMITTED
+
+
+async def test_a_record_near_a_small_bound_is_refused_at_its_own_send(
+    admin, make, blocking, unique
+):
+    topic = unique("out")
+    await admin.create_topic(topic, 1)
+    producer = await make(options={"message.max.bytes": "1000"})
+    producer.begin()
+    for size in range(850, 1_000):
+        with suppress(SerializationError):
+            producer.produce(topic, b"x" * size, None)
+    with pytest.raises(SerializationError):
+        producer.produce(topic, b"x" * 1_000, None)
+    await blocking(producer.flush, FAR_S)
+    assert (await blocking(producer.commit_transaction, FAR_S)).outcome is EndOutcome.COMMITTED
+
+
+async def test_a_savepoint_takes_back_what_is_not_with_the_client(
+    kafka, admin, make, blocking, unique
+):
+    topic = unique("out")
+    await admin.create_topic(topic, 1)
+    producer, kept = await make(), []
+    producer.begin()
+    for number in range(600):
+        kept.append(b"%d" % number)
+        producer.produce(topic, kept[-1], None)
+        roll_back = producer.savepoint()
+        for _ in range(3):
+            producer.produce(topic, b"undone" * 2_000, None)
+        assert roll_back()
+    for values, options in [
+        ([b"x" * 20_000], {}),
+        ([b"placed"], {"partition": 0}),
+        ([b"with a header"], {"headers": [("a", b"b")]}),
+        ([b"one of many"] * 300, {}),
+    ]:
+        roll_back = producer.savepoint()
+        for value in values:
+            producer.produce(topic, value, None, **options)
+        assert not roll_back()
+        kept += values
+    await blocking(producer.flush, FAR_S)
+    assert (await blocking(producer.commit_transaction, FAR_S)).outcome is EndOutcome.COMMITTED
+    assert await blocking(committed_values, kafka.bootstrap, topic) == kept
 
 
 async def test_a_refused_timestamp_makes_the_epoch_abortable_and_names_the_record(

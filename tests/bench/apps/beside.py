@@ -16,8 +16,16 @@ async def raise_attribute_error(click):
 
 
 async def write_and_raise(click):
-    """Fail after a write, so that each attempt is aborted."""
+    """Fail after a write and a send, which have to be undone."""
     app.tables["clicked"][str(click)] += 1
+    await copies.send(value=click)
+    return click.user
+
+
+async def write_wait_and_raise(click):
+    """Fail after a write and a wait, so that each attempt is aborted."""
+    app.tables["clicked"][str(click)] += 1
+    await asyncio.sleep(0)
     return click.user
 
 
@@ -35,14 +43,16 @@ async def hang(click):
 BROKEN = {
     "typing-error": raise_attribute_error,
     "after-a-write": write_and_raise,
+    "after-a-wait": write_wait_and_raise,
     "away": raise_os_error,
     "hangs": hang,
 }
 
 if os.environ["BENCH_BROKEN"]:
     clicks = app.topic(f"{os.environ['BENCH_GROUP']}-clicks", value_serializer="json", partitions=4)
+    copies = app.topic(f"{os.environ['BENCH_GROUP']}-copies", value_serializer="json", partitions=4)
     answer = BROKEN[os.environ["BENCH_BROKEN"]]
-    if answer is write_and_raise:
+    if answer in (write_and_raise, write_wait_and_raise):
         app.Table("clicked", default=int, partitions=4)
 
     @app.timer(0.1)
