@@ -12,7 +12,7 @@ from onceflow.ids import Partition
 
 ANSWER_AGE_S_MAX = 3.0
 """How old a broker's last answer may be for its partitions to count as read to their ends. Clients
-ask at least twice a second, and report their statistics once a second."""
+ask at least twice a second, and report their statistics every one or two seconds."""
 
 
 class Behind(NamedTuple):

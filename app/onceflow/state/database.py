@@ -196,6 +196,7 @@ class MemoryBudget:
         )
         self._stores: Final[dict[Callable[[], None], Callable[[int], None]]] = {}
         """Per open store the function that flushes it, and the one that does so if rows are old."""
+        self._looked_ms: int | None = None
         self._registry_lock: Final = Lock()
         """Stores are added on the event loop and removed on the thread that closes them, while a
         restoring thread iterates over all of them."""
@@ -218,6 +219,9 @@ class MemoryBudget:
         flushed and the caller waits, without holding the interpreter: flushes that cannot keep up
         (a slow disk, a busy machine) must slow the worker down rather than fill its memory.
         """
+        is_known, self._looked_ms = now_ms == self._looked_ms, now_ms
+        if is_known and self.memtable_bytes() <= self.memtable_bytes_max:
+            return  # a commit writes to each of its stores, at the same time
         with self._registry_lock:
             stores = dict(self._stores)
         for flush_if_old in stores.values():

@@ -39,6 +39,11 @@ _STATISTICS_MS = 1000
 _STATISTICS_OFTEN_MS = 100
 """The same if records wait for tables: the statistics show when a table has caught up."""
 
+_PARTITIONS_MANY = 500
+_STATISTICS_SELDOM_MS = 2000
+"""The same with many partitions: a report of 1,000 takes 15 ms. It stays below `ANSWER_AGE_S_MAX`,
+or partitions would not count as read to their ends between two reports."""
+
 _RELEASE_SHARE = 0.5
 """Extra time for a release, as a share of the bound; the poll thread waits for two bounds."""
 
@@ -91,7 +96,9 @@ class Membership:
             require_protocol(await asyncio.to_thread(supported_requests, asked, OFFSETS_S_MAX))
         is_changed = self.tasks.lasting_name.begins_to_read(self._counted(topics))
         if inflow.poll is None:
-            told_ms = _STATISTICS_OFTEN_MS if inflow.waits.waits else _STATISTICS_MS
+            is_large = sum(self._counted(topics).values()) > _PARTITIONS_MANY
+            usual_ms = _STATISTICS_SELDOM_MS if is_large else _STATISTICS_MS
+            told_ms = _STATISTICS_OFTEN_MS if inflow.waits.waits else usual_ms
             config = consumer_config(
                 self.clients.config,
                 self.context.app.conf.id,

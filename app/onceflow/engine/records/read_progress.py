@@ -1,6 +1,6 @@
 """How far the partitions of this worker are read, and how many records are left.
 
-The client's statistics say once a second how many records the client has not handed over. The
+The client's statistics say every second or two how many records the client has not handed over. The
 records that arrived, and those that the agents got, are counted here.
 """
 

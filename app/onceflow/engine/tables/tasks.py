@@ -315,19 +315,19 @@ class Tasks:
         invariant(
             sealed.is_committed, "INV-STATE-1: only an epoch that Kafka has committed is applied"
         )
-        numbers = {partition.number for partition in held}
-        for task, store in self._stores():
-            changes: dict[str, Changes] = {
-                name: change
-                for (name, number), change in sealed.changes.items()
-                if number == task.id.number and name in self._tables(task.id)
-            }
-            if changes and task.id.number in numbers:
+        numbers, now_ms = {partition.number for partition in held}, wall_ms()
+        counts = {source.name: source.partition_count for source in self._context.sources()}
+        by_task: dict[TaskId, dict[str, Changes]] = {}
+        for (name, number), change in sealed.changes.items():
+            by_task.setdefault(TaskId(counts[name], number), {})[name] = change
+        for task_id, changes in by_task.items():
+            store = self.store(task_id)
+            if store is not None and task_id.number in numbers:
                 before = {name: store.changelog_position(name) or 0 for name in changes}
-                store.apply(changes, now_ms=wall_ms())
-                task.applied_s = time.monotonic()
+                store.apply(changes, now_ms=now_ms)
+                self.open[task_id].applied_s = time.monotonic()
                 for name, change in changes.items():
-                    self._replicas.feed(name, task.id.number, before[name], change)
+                    self._replicas.feed(name, task_id.number, before[name], change)
 
     def heartbeat(self) -> None:
         """Mark a store as complete after an hour without changes, so that it stays trusted.

@@ -81,3 +81,15 @@ def test_the_cache_has_one_shard_and_the_whole_budget(tmp_path):
     [log] = tmp_path.rglob("LOG")
     assert "num_shard_bits : 0\n" in log.read_text()
     assert f"capacity : {BUDGET_BYTES}\n" in log.read_text()
+
+
+def test_a_commit_looks_at_the_age_of_each_store_once(tmp_path):
+    budget, looks = MemoryBudget(BUDGET_BYTES), []
+    stores = [open_store(tmp_path / str(n), budget=budget) for n in range(3)]
+    budget.register(lambda: None, looks.append)
+    for now_ms in (2_000, 2_100):
+        for store in stores:
+            store.apply({"counts": Changes([(b"a", b"1")], (), 1)}, now_ms=now_ms)
+    for store in stores:
+        store.close()
+    assert looks == [2_000, 2_100]
