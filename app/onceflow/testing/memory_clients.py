@@ -559,6 +559,7 @@ class MemoryPoll:
         self._started: dict[Partition, tuple[int, int]] = {}
         self._generations = count(1)
         self._assignments = count(1)
+        self._subscribed = frozenset[Partition]()
         self._is_due = False
         log.on_change = self._changed
 
@@ -566,12 +567,13 @@ class MemoryPoll:
         """Do nothing: the one log has no coordinators that could be old."""
 
     async def subscribe(self, topics: Iterable[str]) -> None:
-        """Own all partitions of these topics."""
-        owned = frozenset(each for topic in topics for each in self._log.partitions(topic))
-        added = owned - self.owned
+        """Own the partitions of these topics, except those that a test has taken away."""
+        subscribed = frozenset(each for topic in topics for each in self._log.partitions(topic))
+        added = subscribed - self._subscribed
         if not added:
             return
-        self.owned = owned
+        self._subscribed = subscribed
+        owned = self.owned = (self.owned & subscribed) | added
         assignment = Assignment(next(self._assignments), owned, added, _MEMBER, _MEMBER)
         self._loop.call_soon(self._membership.on_assigned, assignment)
 

@@ -101,7 +101,8 @@ async def test_a_waiting_record_is_not_tried_while_another_partition_is_read_up_
     @app.agent(words)
     async def check(stream):
         async for word in stream:
-            await copies.send(value=word)  # so that a failure costs the attempt
+            await copies.send(value=word)
+            await asyncio.sleep(0)  # so that a failure costs the attempt
             if word in {"p", "q"}:
                 tried.append(word)
                 if tried.count(word) == 1:

@@ -116,6 +116,8 @@ async def test_a_group_that_assigns_nothing_any_more_is_told_and_ends_the_worker
     group = Rebalancing(watched.app)
     async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
         await group.revoke(*watched.runtime.membership.assigned)
+        # As Faust does half a second after the start; the same topics bring no new assignment.
+        await watched.runtime.membership.subscribe(["words"])
         await watched.during(RED_S)
         assert "has not told this worker its partitions" in watched.why()
         await watched.leaves(driver)
