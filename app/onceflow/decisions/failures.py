@@ -1,7 +1,7 @@
 """Decides what follows a failure of an agent, for its epoch and for the record to blame.
 
-A failed attempt is always aborted and replayed, because the failing record may have written half of
-its effects. A failing batch is halved on each replay until one record is left; ``plan`` then cuts
+A failed attempt is aborted and replayed if the failing record has left a part of its effects in the
+epoch. A failing batch is halved on each replay until one record is left; ``plan`` then cuts
 the epochs so that this record is the first and only one of its epoch. Its marker has its offset,
 and counts each attempt *before* it begins (``epoch_events.NoteAttempt``), so that a record that
 kills the process is counted too. Once the attempts are used up, the replay asks ``ending``, and the
