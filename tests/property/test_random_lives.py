@@ -89,6 +89,8 @@ class Life:
                 self.counts[number] += 1
             await copies.send(value=number)
             if number in self.bad[name]:
+                if number % 2:
+                    await asyncio.sleep(0)  # then only an abort takes its effects back
                 raise ValueError(number)
 
         read = self.random.choice((one_by_one, one_by_one, in_batches, in_lists))
