@@ -52,7 +52,7 @@ class CommitPace:
         self._lost_s = -inf
 
     def lost(self, at_s: float) -> None:
-        """Record that an epoch was aborted."""
+        """Record that an epoch was aborted; one with nothing but a suspect does not count."""
         self._lost_s = at_s
 
     def committed(self, at_s: float, open_s: float, closed_s: float) -> None:

@@ -457,7 +457,8 @@ class EpochDriver:
     async def _drop_attempt(self, effect: fx.DropAttempt) -> None:
         if effect.sends is fx.SendsFate.UNKNOWN:
             self.sender.unknown()
-        self.pace.lost(time.monotonic())
+        if not self.inflow.isolation.is_lost:  # else the others have no work in it
+            self.pace.lost(time.monotonic())
         await self._call_off()
         await self.work.drop_attempt(effect.stamp, self.transactions.aborted())
 

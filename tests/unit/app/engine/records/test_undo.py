@@ -168,3 +168,19 @@ async def test_agents_that_share_a_table_and_fail_at_any_step_count_each_record_
         assert set(driver.table("counts").values()) == {100}
         assert sent(driver, "totals") == sorted([*range(1, 101)] * 3)
         assert runtime_of(app).gate.undo is None
+
+
+async def test_attempts_of_a_suspect_alone_do_not_shorten_the_epochs_of_others(tmp_path):
+    app, shortened = onceflow.App("shop", topic_partitions=1, retry_backoff_ms=1), []
+    counts = app.Table("counts", default=int)
+
+    @app.agent(app.topic("clicks", key_type=str, value_type=int))
+    async def count(stream):
+        async for key, click in stream.items():
+            counts[key] += click
+            raise OSError("away")
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        runtime_of(app).epochs.pace.lost = shortened.append
+        assert await fail_once(driver, app) == 4
+    assert len(shortened) == 1
