@@ -277,7 +277,8 @@ class Settings(BaseModel):
     tables with grace; a later one has a wrong time, counts in its windows and closes nothing."""
 
     state_memory_bytes: Annotated[ByteSize, Field(ge=16 * _MIB)] = ByteSize(256 * _MIB)
-    """Memory for all stores of the process together: block cache and write buffers."""
+    """Memory for all stores of the process together: block cache and write buffers. Rows that
+    agents have used take up to half as much again."""
 
     in_flight_records: Annotated[int, Field(ge=1)] = 200_000
     """Records fetched and not yet processed at which partitions are paused."""

@@ -1,10 +1,10 @@
 """Decides what follows a failure of an agent, for its epoch and for the record to blame.
 
 A failed attempt is aborted and replayed if the failing record has left a part of its effects in the
-epoch. A failing batch is halved on each replay until one record is left; ``plan`` then cuts
-the epochs so that this record is the first and only one of its epoch. Its marker has its offset,
-and counts each attempt *before* it begins (``epoch_events.NoteAttempt``), so that a record that
-kills the process is counted too. Once the attempts are used up, the replay asks ``ending``, and the
+epoch. A failing batch is halved on each replay until one record is left; ``plan`` then cuts the
+epochs so that this record is the first and only one of its epoch. Its marker has its offset, and
+counts each attempt *before* it begins (``epoch_events.NoteAttempt``), so that a record that kills
+the process is counted too. Once the attempts are used up, the replay asks ``ending``, and the
 record is dead-lettered or skipped, or stops the worker, instead of going to the agent.
 
 Per agent the records in a row are counted that used up all of their attempts for the same cause.

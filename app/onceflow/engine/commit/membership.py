@@ -41,8 +41,8 @@ _STATISTICS_OFTEN_MS = 100
 
 _PARTITIONS_MANY = 500
 _STATISTICS_SELDOM_MS = 2000
-"""The same with many partitions: a report of 1,000 takes 15 ms. It stays below `ANSWER_AGE_S_MAX`,
-or partitions would not count as read to their ends between two reports."""
+"""The same with many partitions: a report of 1,000 takes some 10 ms. It stays below
+`ANSWER_AGE_S_MAX`, or partitions would not count as read to their ends between two reports."""
 
 _RELEASE_SHARE = 0.5
 """Extra time for a release, as a share of the bound; the poll thread waits for two bounds."""
