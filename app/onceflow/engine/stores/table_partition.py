@@ -151,7 +151,7 @@ class TablePartition(ByClock):
             values in an epoch.
         dirty: cells that the epoch changed.
         row_bytes: size of the rows that were read or sealed since the cells were forgotten.
-        saved: row, value and freshness of changed cells as of a savepoint; None without one.
+        saved: what changed cells held at a savepoint; None if there is no savepoint.
         stream_time: largest event time written so far, seconds; -inf before the first.
         settled_time: ``stream_time`` as of the last committed epoch.
         expiry: finds expired windows.

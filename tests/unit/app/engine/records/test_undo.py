@@ -100,7 +100,7 @@ async def test_the_time_of_an_undone_record_lets_no_window_expire(tmp_path):
         assert aborts(app) == before
 
 
-@pytest.mark.parametrize("cause", ["pause", "session", "batch", "long ago"])
+@pytest.mark.parametrize("cause", ["pause", "last pause", "session", "batch", "long ago"])
 async def test_what_cannot_be_undone_is_aborted(tmp_path, monkeypatch, cause):
     monkeypatch.setattr(failures, "_UNDO_S", -1.0 if cause == "long ago" else 1_000.0)
     app = onceflow.App("shop", topic_partitions=1, on_error="skip")
@@ -119,6 +119,8 @@ async def test_what_cannot_be_undone_is_aborted(tmp_path, monkeypatch, cause):
             elif cause == "batch":
                 await copies.send_batch([click])
             counts[key] += 1
+            if cause == "last pause":
+                await asyncio.sleep(0)
             if click < 0:
                 raise OSError("away")
 
