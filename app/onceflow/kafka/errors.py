@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 import re
 import socket
+import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
@@ -229,6 +230,11 @@ def is_name_held(error: KafkaError) -> bool:
     return _cause(error).code() == _K.UNRELEASED_INSTANCE_ID
 
 
+def is_name_taken(error: KafkaError) -> bool:
+    """Return whether the group has given this worker id to a member with another id."""
+    return _cause(error).code() == _K.FENCED_INSTANCE_ID
+
+
 def kind_of(error: KafkaError) -> type[OnceflowError]:
     """Return the class of ``classify(error)``, without building the message."""
     error = _cause(error)
@@ -380,16 +386,19 @@ class Connection:
         count: errors reported so far; only the thread that polls the client changes it.
         last: the latest of them. When brokers refuse us, an error that all brokers are down
             follows; it explains nothing, and is not kept here.
+        last_s: when the latest one was reported (monotonic clock).
     """
 
     def __init__(self, then: Callable[[KafkaError], object] | None = None) -> None:
         self.count = 0
         self.last: KafkaError | None = None
+        self.last_s = float("-inf")
         self._then = then
 
     def __call__(self, error: KafkaError) -> None:
         """Take one error; librdkafka calls this."""
         self.count += 1
+        self.last_s = time.monotonic()
         if error.code() != KafkaError._ALL_BROKERS_DOWN or not self._is_refused:
             self.last = error
         if self._then is not None:

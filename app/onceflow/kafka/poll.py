@@ -25,6 +25,10 @@ Theory of operation:
   exactly our position. Assigning at a number is no way out: where the log begins above it, the
   partition cannot be seeked any more (librdkafka #2961).
 
+- A member with a name can fence itself. If a request to join arrives after the one that repeated
+  it, or a commit after the member got a new id, Kafka takes one of them for another process. So a
+  member that has just lost a connection or its session joins again when it is fenced.
+
 Must not decide anything about transactions, and must not import anything above this room.
 """
 
@@ -35,11 +39,10 @@ import concurrent.futures
 import contextlib
 import threading
 import time
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from itertools import count
-from typing import NamedTuple
 
 from confluent_kafka import (
     OFFSET_BEGINNING,
@@ -52,7 +55,6 @@ from confluent_kafka import (
 
 from onceflow import limits
 from onceflow.errors import (
-    OnceflowError,
     OutcomeUnknown,
     SerializationError,
     TransactionAborted,
@@ -61,77 +63,14 @@ from onceflow.errors import (
 )
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import GroupProtocol, Settings
-from onceflow.kafka.errors import Connection, classify, is_name_held, unmasked
+from onceflow.kafka.errors import Connection, classify, is_name_held, is_name_taken, unmasked
 from onceflow.kafka.flight import DEFAULT_BOUNDS, Bounds, Flight, Flow
 from onceflow.kafka.membership import JOIN_AGAIN_S, Assignment, IdleMember, partitions_of
+from onceflow.kafka.poll_commands import Command, Commands
 from onceflow.kafka.queries import OFFSETS
 from onceflow.kafka.records import Run, runs_of, split
 from onceflow.kafka.threads import deliver
 from onceflow.observe.logs import keeping_keys
-
-
-class Command(NamedTuple):
-    """An action on the consumer, and the future with its result."""
-
-    act: Callable[[Consumer], None]
-    doing: str
-    answer: concurrent.futures.Future[None]
-
-    async def answered(self) -> None:
-        """Wait until the command was carried out; raise its error if it failed."""
-        # Shielded: a command is carried out even if nobody waits for it any more, because its
-        # generation counts already.
-        await asyncio.shield(asyncio.wrap_future(self.answer))
-
-
-class Commands:
-    """The commands that wait for the thread."""
-
-    def __init__(self) -> None:
-        self.wake = threading.Event()
-        self._waiting: deque[Command] = deque()
-        self._has_ended = False
-
-    def add(self, act: Callable[[Consumer], None], doing: str) -> Command:
-        """Let the thread call ``act`` with its consumer; refused once the thread has ended."""
-        command = Command(act, doing, concurrent.futures.Future())
-        self._waiting.append(command)
-        self.wake.set()
-        if self._has_ended:
-            self._refuse()
-        return command
-
-    def carry_out(self, consumer: Consumer) -> None:
-        """Carry out all waiting commands; on the thread."""
-        while self._waiting:
-            command = self._waiting.popleft()
-            try:
-                command.act(consumer)
-            except KafkaException as error:
-                command.answer.set_exception(classify(error.args[0], command.doing))
-            except OnceflowError as error:
-                command.answer.set_exception(error)
-            else:
-                command.answer.set_result(None)
-
-    def end(self) -> None:
-        """Refuse the waiting commands, and all later ones."""
-        # In this order: a command that is added meanwhile is refused by one side or the other.
-        self._has_ended = True
-        self._refuse()
-
-    def _refuse(self) -> None:
-        """Refuse commands that will not be carried out, so that no caller waits for ever."""
-        while True:
-            try:
-                command = self._waiting.popleft()
-            except IndexError:
-                # Loop and thread may both empty the queue, so that it can be empty only now.
-                return
-            command.answer.set_exception(
-                Unreachable(f"{command.doing}: the poll thread has ended; stop the worker")
-            )
-
 
 _NO_RECORDS_TIME = 2**62
 """Milliseconds after which no record is stamped; a broker answers from its index's last entries."""
@@ -178,6 +117,10 @@ def let_deliver(consumer: Consumer, partitions: Iterable[Partition]) -> None:
 
 _JOIN_S_MAX = 3.0
 """How long a member that is stopped while it joins waits for the answer, so that it can leave."""
+
+_LATE_S_MAX = 60.0
+"""How late a request may arrive after its connection or session was lost: the client's timeout.
+Of two processes that really share a name, the first one leaves that has lost neither so lately."""
 
 
 class PollThread:
@@ -265,7 +208,8 @@ class PollThread:
         self.assignment: Assignment | None = None
         self._idle = IdleMember()
         self._subscribed: list[str] = []
-        self._is_name_held = False
+        self._is_name_refused = False
+        self._session_lost_s = float("-inf")
         self._waits_since = self._turned
         self._numbers = count(1)
 
@@ -370,9 +314,13 @@ class PollThread:
         it polls briefly, so that the next such commit need not wait. May come to nothing.
         """
         self._noted_s = time.monotonic()
-        self._commands.add(
-            lambda consumer: consumer.commit(offsets=[place], asynchronous=True), "commit beside"
-        )
+
+        def act(consumer: Consumer) -> None:
+            # Kafka would take a commit with the name and without an id for another process's.
+            if self.assignment is not None or not self._is_named or consumer.memberid():
+                consumer.commit(offsets=[place], asynchronous=True)
+
+        self._commands.add(act, "commit beside")
 
     async def leave(self) -> None:
         """Let the group give this member's partitions away now; ``on_revoked`` is called first.
@@ -409,7 +357,7 @@ class PollThread:
             with unmasked():
                 while not self._stopping:
                     self._turn(consumer)
-                    if self._is_name_held or self._is_cut_off(consumer):
+                    if self._is_name_refused or self._is_cut_off(consumer):
                         consumer = self._join_again(consumer)
         except KafkaException as error:
             self._post(self._on_failure, classify(error.args[0], "consume"))
@@ -477,8 +425,10 @@ class PollThread:
 
     def _join_again(self, refused: Consumer) -> Consumer:
         """Join with a new client: one whose name was refused cannot be used any more."""
-        self._is_name_held = False
+        self._is_name_refused = False
         topics, self._subscribed = self._subscribed, []  # so that it takes nothing any more
+        if self._owned:  # a fenced client reports no loss when it is closed
+            self._forget(self._owned, self._on_lost, self._bounds.lost_s)
         refused.close()
         self._subscribed = topics
         time.sleep(JOIN_AGAIN_S)
@@ -634,8 +584,15 @@ class PollThread:
             if position[0] != message.offset():
                 self._fetch_again(consumer)
                 return
-        self._is_name_held = self._is_name_held or is_name_held(error)
+        self._is_name_refused |= is_name_held(error)
         failure = classify(error, where)
+        calm_s = time.monotonic() - max(self._session_lost_s, self.connection.last_s)
+        if is_name_taken(error) and calm_s < _LATE_S_MAX:
+            self._is_name_refused = True
+            failure = Unreachable(
+                "Kafka has fenced this worker just after it lost a connection or its session,"
+                " probably for a late request of its own. Nothing is lost; it joins the group again"
+            )
         if message.topic() is not None and isinstance(
             failure, (OutcomeUnknown, SerializationError)
         ):
@@ -718,20 +675,28 @@ class PollThread:
 
     @unmasked()
     def _revoked(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
-        self._give_up(consumer, partitions, self._on_revoked, self._bounds.revoke_s)
+        self._forget(partitions_of(partitions), self._on_revoked, self._bounds.revoke_s)
+        self._unassign(consumer, partitions)
 
     @unmasked()
     def _lost(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
-        self._give_up(consumer, partitions, self._on_lost, self._bounds.lost_s)
+        if self._is_named and not consumer.memberid():  # a fenced member keeps its id
+            self._session_lost_s = time.monotonic()
+        self._forget(partitions_of(partitions), self._on_lost, self._bounds.lost_s)
+        self._unassign(consumer, partitions)
 
-    def _give_up(
+    def _unassign(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
+        if self._incremental:
+            consumer.incremental_unassign(bare(partitions_of(partitions)))
+        else:
+            consumer.unassign()
+
+    def _forget(
         self,
-        consumer: Consumer,
-        partitions: list[TopicPartition],
+        given_up: frozenset[Partition],
         tell: Callable[[frozenset[Partition]], Coroutine[object, object, None]],
         bound_s: float,
     ) -> None:
-        given_up = partitions_of(partitions)
         if given_up & self._owned and not self._loop.is_closed():
             self._wait_for(tell(given_up), bound_s, given_up)
         for partition in given_up:
@@ -741,10 +706,6 @@ class PollThread:
         self._halted -= given_up
         self.held_back -= given_up
         self.assignment = None
-        if self._incremental:
-            consumer.incremental_unassign(bare(given_up))
-        else:
-            consumer.unassign()
 
     def _wait_for(
         self,

@@ -1,0 +1,84 @@
+"""A member with a name goes on when Kafka takes a request of its own for another process's."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from confluent_kafka import TopicPartition
+
+from harness.awaiting import until
+from harness.fault_rules import Fault
+from harness.kafka_wire import Api
+from harness.polling import Recorder
+from harness.proxy import KafkaProxy
+from harness.topics import produce
+from onceflow.errors import Unreachable
+from onceflow.ids import Partition
+
+pytestmark = pytest.mark.kafka
+
+
+async def reads_on_after_a_fence(reader, bootstrap, topic):
+    """Wait until the member was fenced and has its partition again; check that it delivers."""
+    await until(lambda: any("fenced" in str(each) for each in reader.of("failure")))
+    assert all(isinstance(each, Unreachable) for each in reader.of("failure"))
+    await until(lambda: reader.kinds()[-1] == "assigned")
+    produce(bootstrap, topic, [{"value": b"after"}])
+    await until(lambda: reader.records.get(Partition(topic, 0)) == [(0, b"after")])
+    assert len(reader.of("lost")) == len(reader.of("assigned")) - 1
+
+
+async def test_a_request_to_join_arrives_after_the_one_that_repeated_it(kafka, admin, unique):
+    topic = unique("in")
+    await admin.create_topic(topic, 1)
+    with KafkaProxy(kafka.bootstrap) as proxy:
+        late = proxy.rule(Api.JOIN_GROUP, Fault.HOLD_REQUEST)
+        async with Recorder(proxy.bootstrap, unique("group"), worker_id="w") as reader:
+            await reader.thread.subscribe([topic])
+            await asyncio.to_thread(late.wait_hit)
+            proxy.cut()
+            await until(lambda: reader.of("assigned"))
+            late.release()
+            await reads_on_after_a_fence(reader, kafka.bootstrap, topic)
+
+
+async def test_a_commit_arrives_after_the_member_has_got_a_new_id(kafka, admin, unique):
+    """The session ends while the broker is silent, with the note of a strong question under way."""
+    topic = unique("in")
+    await admin.create_topic(topic, 1)
+    with KafkaProxy(kafka.bootstrap) as proxy:
+        named = {"worker_id": "w", "session_timeout_ms": 6000}
+        async with Recorder(proxy.bootstrap, unique("group"), **named) as reader:
+            await reader.thread.subscribe([topic])
+            await until(lambda: reader.of("assigned"))
+            proxy.block()
+            await until(lambda: reader.of("lost"))
+            joining = proxy.rule(Api.JOIN_GROUP, Fault.HOLD_RESPONSE)
+            proxy.unblock()
+            await asyncio.to_thread(joining.wait_answer)
+            # As a note does that passed the thread's check just before the session ended.
+            place = TopicPartition(topic, 0, 0)
+            commits = proxy.rule(Api.OFFSET_COMMIT, Fault.COUNT)
+            reader.thread._commands.add(lambda it: it.commit(offsets=[place]), "note")
+            await asyncio.to_thread(commits.wait_hit)
+            joining.release()
+            await reads_on_after_a_fence(reader, kafka.bootstrap, topic)
+
+
+async def test_no_note_is_committed_before_the_member_has_its_id(kafka, admin, unique):
+    """A worker that is back is asked a strong question while the group knows its last process."""
+    topic, group = unique("in"), unique("group")
+    await admin.create_topic(topic, 1)
+    async with Recorder(kafka.bootstrap, group, worker_id="w") as last:
+        await last.thread.subscribe([topic])
+        await until(lambda: last.of("assigned"))
+    with KafkaProxy(kafka.bootstrap) as proxy:
+        commits = proxy.rule(Api.OFFSET_COMMIT, Fault.COUNT, times=2)
+        async with Recorder(proxy.bootstrap, group, worker_id="w") as reader:
+            reader.thread.commit_beside(TopicPartition(topic, 0, 1))
+            await reader.thread.subscribe([topic])
+            await until(lambda: reader.of("assigned") or reader.of("failure"))
+            assert (commits.hits, reader.of("failure")) == (0, [])
+            reader.thread.commit_beside(TopicPartition(topic, 0, 2))
+            await until(lambda: commits.hits)
