@@ -127,7 +127,7 @@ PENDING_READS_MAX = 45
 """Least number of stable readings before a takeover gives up: 90 s."""
 
 FORGOTTEN_S = 5.0
-"""How long offsets are pending before the worker looks for forgotten transactions."""
+"""How long offsets or notes are pending before the worker looks for forgotten transactions."""
 
 FORGOTTEN_AGAIN_S = 30.0
 """How long it waits before it looks again: it reads the brokers' whole log of transactions."""

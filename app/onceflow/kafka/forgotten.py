@@ -104,21 +104,27 @@ def _noted(data: _Bytes) -> Noted:
 
 
 def decided(
-    config: ClientConfig, log: Iterable[Partition], asked: re.Pattern[str]
+    config: ClientConfig,
+    log: Iterable[Partition],
+    asked: re.Pattern[str],
+    unless_open_in: Partition | None = None,
 ) -> dict[str, dict[Partition, bool]]:
     """Return per transactional id and partition whether its last transaction there was committed.
 
-    Blocks. Ids with an open transaction are left out.
+    Blocks. Ids with an open transaction are left out, and all ids if such a transaction has written
+    to ``unless_open_in``.
     """
-    states: dict[str, int] = {}
+    last: dict[str, Noted] = {}
     ends: dict[str, dict[Partition, bool]] = {}
     for name, value in _records(config, log):
         if asked.fullmatch(name):
-            states[name], partitions = noted(value)
-            if states[name] in {_PREPARE_COMMIT, _PREPARE_ABORT}:
-                is_commit = states[name] == _PREPARE_COMMIT
+            state, partitions = last[name] = noted(value)
+            if state in {_PREPARE_COMMIT, _PREPARE_ABORT}:
+                is_commit = state == _PREPARE_COMMIT
                 ends.setdefault(name, {}).update(dict.fromkeys(partitions, is_commit))
-    return {name: at for name, at in ends.items() if states[name] not in _OPEN}
+    if any(each.state in _OPEN and unless_open_in in each.partitions for each in last.values()):
+        return {}
+    return {name: at for name, at in ends.items() if last[name].state not in _OPEN}
 
 
 def _records(config: ClientConfig, log: Iterable[Partition]) -> Iterator[tuple[str, bytes]]:
@@ -160,15 +166,22 @@ def home(name: str, partition_count: int) -> int:
     found = 0
     for each in memoryview(name.encode("utf-16-le")).cast("H"):
         found = (31 * found + each) & 0xFFFFFFFF
-    return (found & 0x7FFFFFFF) % partition_count
+    # Kafka's `Utils.abs`: of the signed number, and 0 for the lowest one.
+    return (min(found, 2**32 - found) & 0x7FFFFFFF) % partition_count
 
 
 async def end_forgotten(
-    admin: Admin, config: ClientConfig, names: re.Pattern[str] | str
+    admin: Admin,
+    config: ClientConfig,
+    names: re.Pattern[str] | str,
+    unless_open_in: Partition | None = None,
 ) -> dict[Partition, bool]:
     """End what Kafka has forgotten to end of the transactions of some transactional ids.
 
     One id is asked for by itself. For the form of several the whole log is read.
+
+    Ending fences living producers, which costs each of them an epoch. So a caller that waits for a
+    partition names it as ``unless_open_in``: an open transaction there explains the wait.
 
     Returns:
         The partitions, with whether the transaction was committed.
@@ -180,7 +193,7 @@ async def end_forgotten(
     homes = [home(names, count)] if isinstance(names, str) else range(count)
     numbers = [Partition(_LOG, number) for number in homes]
     form = re.compile(re.escape(names)) if isinstance(names, str) else names
-    ends = await asyncio.to_thread(decided, config, numbers, form)
+    ends = await asyncio.to_thread(decided, config, numbers, form, unless_open_in)
     asked = {partition for at in ends.values() for partition in at}
     asked &= await admin.partitions() | {each for each in asked if each.topic == OFFSETS}
     stable, last = await admin.last_stable_offsets(asked), await admin.end_offsets(asked)

@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from onceflow.decisions.marker import CommittedOffset, parse
+from onceflow.engine.clients.forgotten_ends import ForgottenEnds, log_ended, log_unchecked
 from onceflow.engine.clients.succession import MutedPlain, muted, plainly
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import Incarnation, Offset, Partition
@@ -32,7 +33,6 @@ from onceflow.kafka.threads import CallThread
 from onceflow.limits import (
     BATCH_BYTES,
     FENCE_S_MAX,
-    FORGOTTEN_AGAIN_S,
     FORGOTTEN_S,
     OFFSETS_S_MAX,
     START_S_MAX,
@@ -54,8 +54,6 @@ _STATISTICS_MS = 5000
 AWAITED_S = 2.0
 """After so long without an answer at the start, a log line says that the worker waits."""
 
-_END_IT = "onceflow txn end-forgotten MODULE:APP, as a user who may read __transaction_state"
-
 _OVERHEAD_BYTES = 200
 """Overhead of a batch that does not shrink by compression."""
 
@@ -68,16 +66,6 @@ def transactional_id(app_id: str, writer: str) -> str:
 def transactional_ids(app_id: str, incarnation: str) -> tuple[str, ...]:
     """Return the two ids with which a worker writes in turn; a takeover fences both."""
     return tuple(transactional_id(app_id, f"{incarnation}.{number}") for number in (0, 1))
-
-
-def _log_ended(ended: Mapping[Partition, bool]) -> None:
-    if ended:
-        log.warning(
-            LogEvent.TRANSACTION_FORGOTTEN,
-            committed=[f"{p.topic}-{p.number}" for p in sorted(ended) if ended[p]],
-            aborted=[f"{p.topic}-{p.number}" for p in sorted(ended) if not ended[p]],
-            meaning="Kafka had decided, but not ended them there; the worker has",
-        )
 
 
 class Makers(NamedTuple):
@@ -96,7 +84,8 @@ class Makers(NamedTuple):
     ] = next_timestamps
     describe_group: Callable[[Admin, str], Awaitable[Group]] = describe_group
     end_forgotten: Callable[
-        [Admin, ClientConfig, re.Pattern[str] | str], Awaitable[dict[Partition, bool]]
+        [Admin, ClientConfig, re.Pattern[str] | str, Partition | None],
+        Awaitable[dict[Partition, bool]],
     ] = end_forgotten
 
 
@@ -141,8 +130,7 @@ class Clients:
         self._plain: list[PlainProducer] = []
         self._plain_of: dict[str, PlainProducer] = {}
         self._offsets: CommittedOffsets | None = None
-        self._forgotten_at_s = math.inf
-        """When to look for forgotten transactions; only while offsets are pending."""
+        self.forgotten = ForgottenEnds(self.end_forgotten)
 
     @property
     def admin(self) -> Admin:
@@ -283,14 +271,11 @@ class Clients:
             if witness is None:
                 raise Unreachable("This process is no member of the group now, and proves nothing.")
             self._offsets.witness = witness
-        try:
-            found = await self._offsets.committed(
-                self._context.app.conf.id, partitions, stability, OFFSETS_S_MAX
-            )
-        except Pending:
-            await self._end_forgotten()
-            raise
-        self._forgotten_at_s = math.inf
+        group = self._context.app.conf.id
+        reading = self._offsets.committed(group, partitions, stability, OFFSETS_S_MAX)
+        if stability is not Stability.LATEST:
+            reading = self.forgotten.unblocking(reading, None)
+        found = await reading
         committed = {
             partition: CommittedOffset(
                 None if at.offset is None else Offset(at.offset), parse(at.metadata)
@@ -302,7 +287,7 @@ class Clients:
             committed.update(await self.recall(missing) if missing else {})
         return committed
 
-    async def end_forgotten(self) -> dict[Partition, bool]:
+    async def end_forgotten(self, unless_open_in: Partition | None = None) -> dict[Partition, bool]:
         """End this application's transactions as Kafka decided, where it has forgotten to.
 
         Returns:
@@ -312,19 +297,7 @@ class Clients:
             OnceflowError: nothing was ended, or only a part; it can be done again.
         """
         ours = re.compile(re.escape(transactional_id(self.config.group, "")) + r"[^.]+\.[01]")
-        return await self.makers.end_forgotten(self.admin, self.config, ours)
-
-    async def _end_forgotten(self) -> None:
-        """End transactions that Kafka has forgotten, once offsets have been pending for long."""
-        now_s = time.monotonic()
-        if now_s < self._forgotten_at_s:
-            self._forgotten_at_s = min(self._forgotten_at_s, now_s + FORGOTTEN_S)
-            return
-        self._forgotten_at_s = now_s + FORGOTTEN_AGAIN_S
-        try:
-            _log_ended(await self.end_forgotten())
-        except OnceflowError as error:
-            log.warning(LogEvent.TRANSACTION_FORGOTTEN, error=str(error), action=_END_IT)
+        return await self.makers.end_forgotten(self.admin, self.config, ours, unless_open_in)
 
     async def replace_spent(self, until_s: float) -> None:
         """Replace the producer, and end what Kafka has forgotten to end of its last transaction.
@@ -333,15 +306,17 @@ class Clients:
         """
         await self.answered(self.replace_producer, until_s)
         name = transactional_ids(self.config.group, self._context.incarnation)[self._turn]
-        end = partial(self.makers.end_forgotten, self.admin, self.config, name)
+        end = partial(self.makers.end_forgotten, self.admin, self.config, name, None)
         try:
             ended = await self.answered(end, min(until_s, time.monotonic() + FORGOTTEN_S))
         except OnceflowError as error:  # most often there is nothing to end
             self._context.trouble.note(error)
+            if isinstance(error, Unreachable):  # else it may not look, and would warn each time
+                log_unchecked(error)
         else:
             if not ended:
                 return
-            _log_ended(ended)
+            log_ended(ended)
         await self.answered(self.replace_producer, until_s)  # what ended it has fenced this one
 
     async def answered(self, ask: Callable[[], Awaitable[T]], until_s: float = math.inf) -> T:

@@ -407,7 +407,10 @@ class Positions:
 
     async def _kept(self, partitions: frozenset[Partition]) -> dict[Partition, KeptPosition]:
         """Read the topic to its end; return what it has of these partitions."""
-        self._read = await asyncio.to_thread(self._read_on, partitions, *self._read)
+        reading = asyncio.to_thread(self._read_on, partitions, *self._read)
+        if self._app_id == self._clients.config.group:
+            reading = self._clients.forgotten.unblocking(reading, Partition(self.topic, 0))
+        self._read = await reading
         return {each: self._read[1][each] for each in partitions & self._read[1].keys()}
 
     def _read_on(

@@ -127,7 +127,7 @@ async def test_a_spent_producer_is_made_anew_behind_what_ends_its_last_transacti
         clients, made, asked = runtime_of(app).clients, [], []
         answers = [{}, {Partition("out", 0): True}, Unreachable("not allowed to read it")]
 
-        async def end_forgotten(_admin, _config, name):
+        async def end_forgotten(_admin, _config, name, _unless_open_in):
             asked.append((name[-2:], len(made)))
             answer = answers.pop(0)
             if isinstance(answer, Unreachable):
