@@ -51,9 +51,11 @@ JOINED_ROWS_PER_EPOCH: Final = 20_000
 of its own."""
 
 _BYTES_KEPT: Final = 8_000_000
+"""Memory that a partition's rows may take after an epoch, to save reading them again. More showed no
+gain. `keep_cells` bounds the sum of all partitions."""
+
 _RECORD_BYTES: Final = 300
-"""What the rows of a partition may take in memory after an epoch, to save reading them again, and
-what Python needs for a record besides its value."""
+"""Memory that Python needs for a record besides its value."""
 
 _SHELVES_KEPT: Final = 64
 """Shelves that are known after an epoch: those of the newest blocks."""
@@ -353,18 +355,23 @@ class JoinPartition(GracePartition):
         for shelf in self.shelves.values():
             shelf.changed.clear()
         if self._kept_bytes > _BYTES_KEPT:
-            self._free()
+            self.free()
 
     def drop(self) -> None:
         super().drop()
-        self._free()
+        self.free()
 
     def entered(self, records: int, size_bytes: int) -> None:
         """Count records that wait from now on."""
         self.changed_bytes += size_bytes
         self._kept_bytes += _RECORD_BYTES * records
 
-    def _free(self) -> None:
+    @property
+    def kept_bytes(self) -> int:
+        return super().kept_bytes + self._kept_bytes
+
+    def free(self) -> None:
+        super().free()
         for begin in [*self.shelves][:-_SHELVES_KEPT]:
             del self.shelves[begin]
         for shelf in self.shelves.values():

@@ -459,6 +459,16 @@ class TablePartition(ByClock):
     def end(self) -> None:
         """Forget what a kind of table has for one epoch; called whatever its outcome is."""
 
+    @property
+    def kept_bytes(self) -> int:
+        """Approximate memory of the rows that are kept to save reading them again."""
+        return self.row_bytes + _CELL_BYTES * len(self.by_store_key)
+
+    def free(self) -> None:
+        """Free the memory of `kept_bytes`. Only between epochs."""
+        self.forget_cells()
+        self.end()
+
     def forget_cells(self) -> None:
         """Free all cells; their rows are read again when they are needed. Only between epochs."""
         self.cells.clear()
@@ -573,16 +583,11 @@ def savepoint_of(part: TablePartition) -> Savepoint | None:
 
 
 def keep_cells(parts: Iterable[TablePartition], bytes_max: int) -> None:
-    """Free the cells of the largest partitions until the rest fits; call it after `settle`."""
-    sizes = {
-        part: part.row_bytes + _CELL_BYTES * len(part.by_store_key)
-        for part in parts
-        if part.by_store_key
-    }
+    """Free the rows of the largest partitions until the rest fits; call it after `settle`."""
+    sizes = {part: kept_bytes for part in parts if (kept_bytes := part.kept_bytes)}
     excess_bytes = sum(sizes.values()) - bytes_max
     for part in sorted(sizes, key=sizes.__getitem__, reverse=True) if excess_bytes > 0 else ():
-        part.forget_cells()
-        part.end()
+        part.free()
         excess_bytes -= sizes[part]
         if excess_bytes <= 0:
             return

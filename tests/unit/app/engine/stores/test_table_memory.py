@@ -50,6 +50,29 @@ async def test_rows_in_memory_take_half_of_the_budget_at_most(tmp_path, layout):
     assert Counter(lengths.values()) == {100_000: 300}
 
 
+async def test_waiting_records_of_all_partitions_of_a_join_count_together(tmp_path):
+    app, events = make_app()
+    answers = app.topic("answers", key_type=str, value_serializer="json")
+    paired = []
+
+    @app.agent(app.join(events, answers, within=(0, 900)))
+    async def pair(stream):
+        async for key, _ in stream.items():
+            paired.append(key)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for number in range(400):  # 5 MB per partition
+            await driver.feed(events, "x" * 50_000, key=str(number), timestamp=10)
+        await driver.settle()
+        parts = app.tables["events-answers"].parts.values()
+        rows = [row for at in parts for shelf in at.shelves.values() for row in shelf.rows.values()]
+        assert 0 < sum(row.size_bytes for row in rows) <= 8 * MIB
+        for number in range(400):
+            await driver.feed(answers, 1, key=str(number), timestamp=11)
+        await driver.settle()
+    assert sorted(map(int, paired)) == [*range(400)]
+
+
 async def test_a_worker_warns_when_indexes_outgrow_the_cache(tmp_path, caplog, monkeypatch):
     app, events = make_app()
     counts, sizes = app.Table("counts", default=int), TaskStore.sizes
