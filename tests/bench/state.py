@@ -18,6 +18,7 @@ from functools import partial
 import orjson
 from confluent_kafka import Consumer, TopicPartition
 
+from bench.latency import phases_of
 from bench.load import SEED, fill
 from bench.places import RunFailed
 from bench.topics import ends_of, make_topics, partitions_of, read_columns
@@ -132,7 +133,8 @@ class State:
         offsets = CommittedOffsets(self._job.bootstrap, self._job.group, self._job.source)
         warm = offsets.events - round(events * (1 - WARM_SHARE))
         self._read_files()
-        with self._start(self._job, {}) as process:
+        phases = self._job.directory / "phases"
+        with self._start(self._job, {"BENCH_PHASES": str(phases)}) as process:
             usage = watch(offsets, process, self._bound_s, warm)
             log = process.log_tail()
         offsets.close()
@@ -140,7 +142,10 @@ class State:
             raise RunFailed(f"{usage.counted} of {events} events; its log: {log}")
         disk_mb = sum(each.stat().st_size for each in self._files()) >> 20
         wrong = self._wrong_rows()
-        return usage.figures() | {"disk_mb": disk_mb, "verified": wrong == 0, "wrong": wrong}
+        found = usage.figures() | {"disk_mb": disk_mb, "verified": wrong == 0, "wrong": wrong}
+        if phases.exists():  # of ours; a turn has under 100 epochs, so that p99 is the longest
+            found["phases_ms"] = phases_of(phases, 0.0)
+        return found
 
     def _files(self):
         return (self._job.directory / "state").rglob("*.sst")

@@ -6,6 +6,10 @@ nothing by them, and commits at every interval, for the lowest latency. If its a
 work and commits are slow (several two-phase sinks, a busy broker, three replicas), the gate stays
 open longer. Records that wait at a commit do not show that: under load there are always some.
 
+Writing changed rows takes the longer the more there are, and in a large table few rows change
+twice. There a longer epoch saves nothing and only makes a longer pause. So its rows bound an epoch,
+as far as the waiting for brokers and sinks stays within its share.
+
 An aborted epoch is processed again. So after each abort epochs begin short, and grow with the time
 that passes without another.
 
@@ -21,7 +25,7 @@ from __future__ import annotations
 from collections import deque
 from math import inf
 from statistics import median
-from typing import Final
+from typing import Final, NamedTuple
 
 OPEN_SHARE_MIN: Final = 0.25
 """The gate stays open for at least this share of the commit interval, however slow a commit was."""
@@ -32,11 +36,24 @@ CLOSED_SHARE_MAX: Final = 0.1
 LOST_SHARE_MAX: Final = 0.1
 """Largest share of the time since the last abort that another one may cost."""
 
+ROWS_MAX: Final = 15_000
+"""Changed rows of tables up to which an epoch grows: they take some 0.1 s to write."""
+
 _REMEMBERED: Final = 7
 """Number of last commits whose median counts, so that a single slow one changes nothing."""
 
 _EARLY_MAX: Final = 10
 """Number of commits that may follow each other early: a record's way through several agents."""
+
+
+class Written(NamedTuple):
+    """How many rows of tables an epoch changed, and how long it took to seal and apply them."""
+
+    rows: int = 0
+    took_s: float = 0.0
+
+
+_NOTHING: Final = Written()
 
 
 class CommitPace:
@@ -49,17 +66,24 @@ class CommitPace:
         self._committed_s: Final[deque[float]] = deque([-inf] * _EARLY_MAX, _EARLY_MAX)
         self._open_s: Final[deque[float]] = deque([0.0], _REMEMBERED)
         self._closed_s: Final[deque[float]] = deque([0.0], _REMEMBERED)
+        self._waited_s: Final[deque[float]] = deque([0.0], _REMEMBERED)
+        self._filled_s = inf
+        """Time in which the last epoch would have changed `ROWS_MAX` rows."""
         self._lost_s = -inf
 
     def lost(self, at_s: float) -> None:
         """Record that an epoch was aborted; one with nothing but a suspect does not count."""
         self._lost_s = at_s
 
-    def committed(self, at_s: float, open_s: float, closed_s: float) -> None:
+    def committed(
+        self, at_s: float, open_s: float, closed_s: float, written: Written = _NOTHING
+    ) -> None:
         """Record a commit: when it ended, and for how long the gate was open and closed for it."""
         self._committed_s.append(at_s)
         self._open_s.append(open_s)
         self._closed_s.append(closed_s)
+        self._waited_s.append(closed_s - written.took_s)
+        self._filled_s = open_s * ROWS_MAX / written.rows if written.rows else inf
 
     @property
     def interval_s(self) -> float:
@@ -75,7 +99,9 @@ class CommitPace:
         """
         open_s = self._interval_s * OPEN_SHARE_MIN
         if is_behind:
-            worthwhile_s = median(self._closed_s) * (1 / CLOSED_SHARE_MAX - 1)
+            times = 1 / CLOSED_SHARE_MAX - 1
+            rows_s = max(self._filled_s, median(self._waited_s) * times)
+            worthwhile_s = min(median(self._closed_s) * times, rows_s)
             bearable_s = (opened_at_s - self._lost_s) * LOST_SHARE_MAX
             open_s = max(open_s, min(worthwhile_s, bearable_s, self._interval_s_max))
         return max(closed_at_s + self._interval_s, opened_at_s + open_s)

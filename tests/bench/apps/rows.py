@@ -11,6 +11,8 @@ import os
 
 import faust
 
+from bench.apps.phases import write_phases
+
 app = faust.App(
     os.environ["BENCH_GROUP"],
     broker=os.environ["BENCH_BROKER"],
@@ -20,6 +22,7 @@ app = faust.App(
     consumer_auto_offset_reset="earliest",
     web_enabled=False,
 )
+write_phases(app)
 
 
 class Visit(faust.Record, serializer="json"):

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from onceflow.decisions import epoch_effects as fx
 from onceflow.decisions import epoch_events as ev
 from onceflow.decisions.commit_epoch import UNDECIDED, CommitEpochs, EpochState
-from onceflow.decisions.commit_pace import CommitPace
+from onceflow.decisions.commit_pace import CommitPace, Written
 from onceflow.decisions.crash_points import CrashPoint
 from onceflow.decisions.succession import ALONE
 from onceflow.engine.clients.context import Context
@@ -407,9 +407,9 @@ class EpochDriver:
     def _apply(self, effect: fx.Apply) -> None:
         started_s = time.monotonic()
         self.context.crash(CrashPoint.BEFORE_APPLY)
-        self.work.apply(effect.partitions)
+        rows, phases = self.work.apply(effect.partitions), self.transactions.phases
         self.context.crash(CrashPoint.AFTER_APPLY)
-        self.transactions.phases["apply"] = time.monotonic() - started_s
+        phases["apply"] = time.monotonic() - started_s
         self.inbox.commits += 1
         if self._report is not None:
             self.context.succession.reported = self._report.number, self._report.is_done
@@ -417,7 +417,8 @@ class EpochDriver:
         if self._closed_at_s:
             now_s = time.monotonic()
             open_s = self._closed_at_s - self.opened_s
-            self.pace.committed(now_s, open_s, now_s - self._closed_at_s)
+            written = Written(rows, phases.get("seal", 0.0) + phases["apply"])
+            self.pace.committed(now_s, open_s, now_s - self._closed_at_s, written)
         self.work.committed(self.transactions.ended(TransactionOutcome.COMMITTED))
         self.inbox.post(ev.Applied(effect.commit_epoch))
 

@@ -131,18 +131,20 @@ class OpenEpoch:
             self.tasks.look_at_keys(by_name[name], number, written)
         return self.sealed.records
 
-    def apply(self, held: frozenset[Partition]) -> None:
-        """Write the committed changes to the stores."""
+    def apply(self, held: frozenset[Partition]) -> int:
+        """Write the committed changes to the stores; return how many rows agents have changed."""
         sealed, self.sealed = self.sealed, None
         if sealed is not None:
             sealed.placed()
             self.tasks.apply(sealed, held)
             for topic, records in sealed.records.items():
                 self.context.metrics.update(catalogue.RECORDS_PRODUCED, records, topic)
+        parts = [part for table in self.context.tables() for part in table.parts.values()]
+        rows = sum(len(part.dirty) for part in parts)
         for source in (*self.context.sources(), *self.context.table_joins):
             source.settle()
-        parts = [part for table in self.context.tables() for part in table.parts.values()]
         keep_cells(parts, int(self.context.settings.state_memory_bytes) // 2)
+        return rows
 
     def committed(self, ended: EpochEnded) -> None:
         """Let all parts know that the epoch is committed and applied."""

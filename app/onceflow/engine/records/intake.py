@@ -362,6 +362,8 @@ class Intake(EndsWithEpoch):
         began_s = self._began_s.pop(id(run), None)
         if began_s is not None:
             self.context.metrics.update(catalogue.RECORD_LATENCY, time.monotonic() - began_s)
+        if not self.records:  # an idle worker would look for a commit only a second later
+            self.gate.progress.set()
         self.records += len(run)
         self.size_bytes += run.size_bytes
         settings, inbox = self.context.settings, self.inbox

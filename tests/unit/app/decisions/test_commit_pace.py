@@ -1,6 +1,6 @@
 import pytest
 
-from onceflow.decisions.commit_pace import CommitPace
+from onceflow.decisions.commit_pace import ROWS_MAX, CommitPace, Written
 from onceflow.settings import Settings
 
 
@@ -97,3 +97,19 @@ def test_a_lone_record_and_what_follows_from_it_are_committed_at_once():
 def test_steady_work_costs_no_more_commits_than_the_interval_alone():
     commits = commits_of([n / 50 for n in range(1, 1_000)])
     assert len(commits) <= 20 / 0.1 + 10
+
+
+def after_rows(rows, waited_s):
+    pace = paced()
+    for _ in range(7):
+        pace.committed(10.0, open_s=2.0, closed_s=0.5 + waited_s, written=Written(rows, 0.5))
+    return due_s(pace) - 10.0
+
+
+def test_an_epoch_grows_only_until_it_changes_so_many_rows_that_its_pause_is_long():
+    assert after_rows(ROWS_MAX, waited_s=0.01) == pytest.approx(2.0)
+    assert after_rows(5 * ROWS_MAX, waited_s=0.01) == pytest.approx(0.4)
+
+
+def test_waiting_for_slow_sinks_keeps_its_tenth_however_many_rows_change():
+    assert after_rows(5 * ROWS_MAX, waited_s=0.2) == pytest.approx(1.8)

@@ -83,3 +83,12 @@ async def test_sends_with_and_without_a_record_and_dead_letters_count(world):
     world.runtime.sender.note_effect("letters", MIB // 2)
     assert finish_a_batch(world) == [ev.CommitReason.BYTES]
     sent.cancel()
+
+
+def test_the_first_finished_batch_wakes_a_worker_that_had_nothing_to_commit(world):
+    """Otherwise the first epoch of a burst lasts a second, and an abort repeats all of it."""
+    progress = world.runtime.gate.progress
+    for is_first in (True, False):
+        progress.clear()
+        finish_a_batch(world)
+        assert progress.is_set() is is_first
