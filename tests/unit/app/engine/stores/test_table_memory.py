@@ -57,8 +57,8 @@ async def test_waiting_records_of_all_partitions_of_a_join_count_together(tmp_pa
 
     @app.agent(app.join(events, answers, within=(0, 900)))
     async def pair(stream):
-        async for key, _ in stream.items():
-            paired.append(key)
+        async for event in stream.events():
+            paired.append(event.key)
 
     async with TopologyDriver(app, tmp_path) as driver:
         for number in range(400):  # 5 MB per partition
