@@ -53,12 +53,12 @@ async def test_rows_in_memory_take_half_of_the_budget_at_most(tmp_path, layout):
 async def test_waiting_records_of_all_partitions_of_a_join_count_together(tmp_path):
     app, events = make_app()
     answers = app.topic("answers", key_type=str, value_serializer="json")
-    paired = []
+    paired = Counter()
 
     @app.agent(app.join(events, answers, within=(0, 900)))
     async def pair(stream):
         async for event in stream.events():
-            paired.append(event.key)
+            paired[int(event.key)] += 1
 
     async with TopologyDriver(app, tmp_path) as driver:
         for number in range(400):  # 5 MB per partition
@@ -70,7 +70,7 @@ async def test_waiting_records_of_all_partitions_of_a_join_count_together(tmp_pa
         for number in range(400):
             await driver.feed(answers, 1, key=str(number), timestamp=11)
         await driver.settle()
-    assert sorted(map(int, paired)) == [*range(400)]
+    assert paired == Counter(range(400))
 
 
 async def test_a_worker_warns_when_indexes_outgrow_the_cache(tmp_path, caplog, monkeypatch):
