@@ -429,6 +429,7 @@ class PollThread:
         topics, self._subscribed = self._subscribed, []  # so that it takes nothing any more
         if self._owned:  # a fenced client reports no loss when it is closed
             self._forget(self._owned, self._on_lost, self._bounds.lost_s)
+        self.assignment = None
         refused.close()
         self._subscribed = topics
         time.sleep(JOIN_AGAIN_S)

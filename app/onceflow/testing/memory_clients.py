@@ -414,11 +414,12 @@ class MemoryTransactions:
         return len(keys)
 
     def savepoint(self) -> Callable[[], bool]:
-        """Return a function that takes back later records, unless they ask for a report."""
+        """Return a function that takes back later records, unless the real producer cannot."""
         records, reports = len(self._entries), len(self._reports)
 
         def roll_back() -> bool:
-            if len(self._reports) == reports:
+            is_held = all(e.partition is e.headers is None for e in self._entries[records:])
+            if is_held and len(self._reports) == reports:
                 del self._entries[records:]
             return len(self._entries) == records
 

@@ -271,10 +271,10 @@ class Clients:
             if witness is None:
                 raise Unreachable("This process is no member of the group now, and proves nothing.")
             self._offsets.witness = witness
-        group = self._context.app.conf.id
-        reading = self._offsets.committed(group, partitions, stability, OFFSETS_S_MAX)
+        group, asked = self._context.app.conf.id, frozenset(partitions)
+        reading = self._offsets.committed(group, asked, stability, OFFSETS_S_MAX)
         if stability is not Stability.LATEST:
-            reading = self.forgotten.unblocking(reading, None)
+            reading = self.forgotten.unblocking(reading, asked)
         found = await reading
         committed = {
             partition: CommittedOffset(

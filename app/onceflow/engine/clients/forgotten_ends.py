@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable, Mapping
+from time import monotonic
 from typing import TypeVar
 
 from onceflow.errors import OnceflowError
@@ -45,10 +45,10 @@ class ForgottenEnds:
     def __init__(self, end: Callable[[Partition | None], Awaitable[dict[Partition, bool]]]) -> None:
         """``end`` is `Clients.end_forgotten`."""
         self._end = end
-        self._due_s: dict[Partition | None, float] = {}
+        self._due_s: dict[Partition | frozenset[Partition], float] = {}
 
-    async def unblocking(self, reading: Awaitable[T], partition: Partition | None) -> T:
-        """Await a reading of a partition, or with None of the group's offsets.
+    async def unblocking(self, reading: Awaitable[T], read: Partition | frozenset[Partition]) -> T:
+        """Await a reading of one partition's records, or of the offsets of a set of partitions.
 
         Raises:
             Pending: as the reading, which the caller repeats.
@@ -56,13 +56,13 @@ class ForgottenEnds:
         try:
             found = await reading
         except Pending:
-            now_s = time.monotonic()
-            if now_s >= self._due_s.setdefault(partition, now_s + FORGOTTEN_S):
-                self._due_s[partition] = now_s + FORGOTTEN_AGAIN_S
+            now_s = monotonic()
+            if now_s >= self._due_s.setdefault(read, now_s + FORGOTTEN_S):
+                self._due_s[read] = now_s + FORGOTTEN_AGAIN_S
                 try:
-                    log_ended(await self._end(partition))
+                    log_ended(await self._end(read if isinstance(read, Partition) else None))
                 except OnceflowError as error:
                     log_unchecked(error)
             raise
-        self._due_s.pop(partition, None)
+        self._due_s.pop(read, None)
         return found

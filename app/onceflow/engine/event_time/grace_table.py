@@ -171,6 +171,7 @@ def set_aside(table: StoredTable, part: Any, event: RecordEvent, missed: list[Wi
     if where in part.set_aside:
         return
     part.set_aside.add(where)
+    event.has_effects = True  # no savepoint takes this back
     context_of(table.app).count_late(table.name, 1)
     if table.late is not None:
         kept = passed_on(event)

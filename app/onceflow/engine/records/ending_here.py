@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from faust.exceptions import DecodeError
 
 from onceflow.decisions.failures import Failure, FailureKind, FailurePolicy
+from onceflow.engine.records.gate import is_overtaken
 from onceflow.engine.records.reader import Batch, Blamed, Reader, Suspected
 from onceflow.engine.records.run_parts import part_of
 from onceflow.errors import (
@@ -129,8 +130,8 @@ class EndingHere:
     def can_wait(self, fault: Fault) -> bool:
         """Return whether a record may be tried again without an abort.
 
-        Nothing was sent or written for it, as for `can_end`. And no other agent has read it: the
-        epoch could not end before they have all read equally far.
+        Nothing was sent or written for it, as for `can_end`, and its agent has got no later record.
+        And no other agent has read it: the epoch could not end before all have read equally far.
         """
         suspected, record, _ = fault
         partition = suspected.blamed.partition
@@ -139,6 +140,7 @@ class EndingHere:
             and suspected.stamp is self.gate.stamp
             and record is not None
             and record.is_untouched
+            and not is_overtaken(record.channel.cursor, partition, record.offset)
             and all(
                 (each.position(partition) or 0) <= record.offset
                 for each in self.gate.cursors

@@ -614,6 +614,19 @@ def limit(gate: Gate, partition: Partition) -> None:
         gate.limits[partition] = max(*reached, gate.targets.get(partition, 0), bound)
 
 
+def is_overtaken(cursor: Cursor, partition: Partition, offset: int) -> bool:
+    """Return whether a cursor has handed out, or given up, a record behind this one.
+
+    Then the record cannot count as unread: an epoch that ended before it would have the effects of
+    later records (INV-EPOCH-3).
+    """
+    begun = cursor.begun if cursor.batch is None else {**cursor.begun, cursor.batch: cursor.index}
+    return cursor.done.get(partition, 0) > offset + 1 or any(
+        index and batch.partition == partition and batch.run.offsets[index - 1] > offset
+        for batch, index in begun.items()
+    )
+
+
 def restamp(gate: Gate, stamp: Stamp) -> None:
     """Move unfinished and waiting batches to the attempt ``stamp``."""
     if stamp == gate.stamp:

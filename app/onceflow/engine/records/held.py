@@ -15,7 +15,7 @@ from time import monotonic
 from types import coroutine
 from typing import TYPE_CHECKING, Any
 
-from onceflow.engine.records.gate import Cursor, Gate, limit
+from onceflow.engine.records.gate import Cursor, Gate, is_overtaken, limit
 from onceflow.engine.records.lockstep import go_first, goes_first_again
 from onceflow.engine.records.reader import HELD
 from onceflow.engine.records.undo import Undo
@@ -82,7 +82,7 @@ def spares_others(before: Mapping[Cursor, RecordEvent], now: Mapping[Cursor, Rec
 
 
 def _untouched(cursor: Cursor) -> RecordEvent | None:
-    """Return the only record that an agent has in hand, if it has had no effects yet."""
+    """Return the only record that an agent has in hand, if it is its last and has no effects."""
     if cursor.in_progress != 1 or cursor.collected or cursor.unacknowledged:
         return None
     in_hand = [held for reader in cursor.readers if (held := reader.in_hand()) is not None]
@@ -90,7 +90,9 @@ def _untouched(cursor: Cursor) -> RecordEvent | None:
         return None
     record: RecordEvent = in_hand[0].record
     is_carried = all(reader.is_restarted for reader in cursor.readers)
-    return record if is_carried and record.live is True and record.is_untouched else None
+    if not (is_carried and record.live is True and record.is_untouched):
+        return None
+    return None if is_overtaken(cursor, record.batch.partition, record.offset) else record
 
 
 def _with_undo(resume: Callable[[], Any], gate: Gate) -> Any:

@@ -186,3 +186,28 @@ async def test_attempts_of_a_suspect_alone_do_not_shorten_the_epochs_of_others(t
         runtime_of(app).epochs.pace.lost = shortened.append
         assert await fail_once(driver, app) == 4
     assert len(shortened) == 1
+
+
+async def test_a_late_record_is_set_aside_although_the_first_agent_to_see_it_fails(tmp_path):
+    app = onceflow.App("shop", topic_partitions=1, on_error="skip")
+    clicks = app.topic("clicks", key_type=str, value_type=int)
+    counts = app.Table("counts", default=int, late="late").tumbling(10, grace=0)
+
+    @app.agent(clicks)
+    async def fails(stream):
+        async for key, click in stream.items():
+            counts[key] += 1
+            if click < 0:
+                raise OSError("away")
+
+    @app.agent(clicks)
+    async def count(stream):
+        async for event in stream.events():
+            counts[event.key] += 1
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await fail_once(driver, app)
+        for click, at_s in ((1, 2_000.0), (-2, 5.0)):
+            await driver.feed(clicks, click, key="ann", timestamp=at_s)
+            await driver.settle()
+        assert sent(driver, "late") == [-2]

@@ -1,0 +1,78 @@
+"""A record that later ones have overtaken is not left to the next epoch: these would be doubled."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+import onceflow
+from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.ids import Partition
+from onceflow.testing import TopologyDriver
+
+CLICKS = Partition("clicks", 0)
+
+
+def watch_commits(app, driver, topic):
+    """Return a list that gets the committed offset, and the outputs, after each commit."""
+    runtime, seen = runtime_of(app), []
+    ended = runtime.board.ended
+
+    def watch(epoch):
+        seen.append((runtime.inbox.machine.committed_offsets[CLICKS], len(driver.outputs(topic))))
+        ended(epoch)
+
+    runtime.board.ended = watch
+    return seen
+
+
+@pytest.mark.parametrize("then", ["raises", "sends and raises", "waits"])
+async def test_another_actor_has_finished_later_records(tmp_path, then):
+    app = onceflow.App("shop", topic_partitions=1, retry_backoff_ms=200)
+    clicks, copies = app.topic("clicks", value_type=int), app.topic("copies", value_type=int)
+    tried, overtaken = Counter(), asyncio.Event()
+
+    @app.agent(clicks, concurrency=2)
+    async def copy(stream):
+        async for click in stream:
+            tried[click] += 1
+            if click == 1 and tried[click] == 1:
+                await overtaken.wait()
+                await asyncio.sleep(0.3 if then == "waits" else 0)
+                if then == "raises":
+                    raise OSError("away")
+            await copies.send(value=click)
+            if click < 2 and tried[click] == 1 and then == "sends and raises":
+                raise OSError("away")
+            if click == 5:
+                overtaken.set()
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed(clicks, 0)
+        await driver.settle()
+        seen = watch_commits(app, driver, "copies")
+        await driver.feed_many(clicks, [(None, click) for click in range(1, 6)])
+        await driver.settle()
+    assert seen[-1] == (6, 6)
+    assert all(offset == outputs for offset, outputs in seen)
+
+
+async def test_a_list_fails_behind_which_a_record_was_given_up(tmp_path):
+    app = onceflow.App("shop", topic_partitions=1, retry_backoff_ms=200)
+    clicks, tried = app.topic("clicks", value_type=int), Counter()
+
+    @app.agent(clicks)
+    async def count(stream):
+        async for [click] in stream.take(2, within=0.01):
+            tried[click] += 1
+            if tried[click] == 1:
+                raise OSError("away")
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        seen = watch_commits(app, driver, "shop-dead-letter")
+        await driver.feed_many(clicks, [(None, 0), (None, b"{broken")])
+        await driver.settle()
+    assert seen[-1] == (2, 1)
+    assert all(letters == (offset == 2) for offset, letters in seen)
