@@ -44,6 +44,47 @@ async def in_batches(stream, work):
         await work([json.loads(value) for value in batch.values])
 
 
+async def acknowledging(stream, work):
+    async for event in stream.noack().events():
+        await work([event.value])
+        event.ack()
+
+
+async def behind_a_filter(stream, work):
+    async def is_wanted(value):
+        await asyncio.sleep(0.002 * (value[1] % 5 == 0))
+        return True
+
+    await singly(stream.filter(is_wanted), work)
+
+
+async def lists_behind_a_processor(stream, work):
+    async def slowly(value):
+        await asyncio.sleep(0.002 * (value[1] % 5 == 0))
+        return value
+
+    stream.add_processor(slowly)
+    await in_lists(stream, work)
+
+
+async def returning(stream, work):
+    async for value in stream:
+        await work([value])
+        if value[1] % 4 == 0:
+            return
+
+
+async def called_ahead(stream, work):
+    async for value, _ in stream:
+        await work([value])
+
+
+READS = (
+    *(singly, singly, in_lists, in_two_tasks, in_batches, acknowledging),
+    *(behind_a_filter, lists_behind_a_processor, returning, called_ahead),
+)
+
+
 class Life:
     """An application whose agents copy each record, which is its own partition and offset."""
 
@@ -58,6 +99,7 @@ class Life:
         )
         self.source = self.app.topic("in", value_serializer="json")
         self.copies = self.app.topic("copies", value_serializer="json")
+        self.counts = self.app.Table("counts", default=int)
         self.names = ["first", "second"][: draw.choice((1, 1, 2))]
         self.drawn = [self._agent(name) for name in self.names]
         self.wrong = []
@@ -65,20 +107,30 @@ class Life:
 
     def _agent(self, name):
         draw = self.draw
-        read = draw.choice((singly, singly, singly, in_lists, in_two_tasks, in_batches))
-        concurrency = draw.choice((1, 1, 2, 3))
+        read = draw.choice(READS)
+        options = {
+            "concurrency": draw.choice((1, 1, 2, 3)),
+            "on_error": draw.choice(("retry", "retry", "wait", "dead_letter")),
+            **({"ahead": self._ahead} if read is called_ahead else {}),
+        }
 
         async def work(values):
             await self._pause_or_fail()
             for value in values:
+                self.counts[f"{name} {value[0]}"] += 1
                 await self.copies.send(value=[name, *value])
             await self._pause_or_fail()
 
-        @self.app.agent(self.source, name=name, concurrency=concurrency)
+        @self.app.agent(self.source, name=name, **options)
         async def agent(stream):
             await read(stream, work)
 
-        return read.__name__, concurrency
+        return read.__name__, options
+
+    async def _ahead(self, value):
+        await asyncio.sleep(0.002 * (value[1] % 3 == 0))
+        if self.draw.random() < 0.05:
+            raise OSError("away")
 
     async def _pause_or_fail(self):
         draw, inbox = self.draw, runtime_of(self.app).inbox
@@ -88,6 +140,8 @@ class Life:
             inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
             # The longest pause outlasts the time for which a commit waits for records in hand.
             await asyncio.sleep(draw.choice((0, 0.002, 0.06)))
+        if draw.random() < 0.01 and inbox.is_open:
+            inbox.post(ev.RecordFailed(inbox.machine.stamp))
         if draw.random() < 0.06:
             raise OSError("away")
 
@@ -96,6 +150,8 @@ class Life:
         self.commits += 1
         offsets = runtime_of(self.app).inbox.machine.committed_offsets
         found = Counter(tuple(json.loads(each.value)) for each in driver.outputs("copies"))
+        if driver.table("counts") != Counter(f"{name} {n}" for name, n, _ in found.elements()):
+            self.wrong.append({"counts": driver.table("counts"), "copies": found.copy()})
         for letter in driver.outputs("life-dead-letter"):
             named = dict(letter.headers)
             place = int(named[PARTITION]), int(named[OFFSET])
@@ -112,6 +168,7 @@ class Life:
 
 async def check(seed, directory):
     life = Life(seed)
+    print(f"{life.drawn} of the seed {seed!r}")  # shown with a failure of any kind
     may_be_broken = all(read != "in_batches" for read, _ in life.drawn)
     async with TopologyDriver(life.app, directory) as driver:
         board = runtime_of(life.app).board
@@ -125,7 +182,7 @@ async def check(seed, directory):
             if offset % 8 == 7:
                 await driver.settle()
         offsets = runtime_of(life.app).inbox.machine.committed_offsets
-    assert not life.wrong, f"{life.drawn} of the seed {seed!r}"
+    assert not life.wrong
     assert [offsets[Partition("in", n)] for n in range(PARTITIONS)] == [RECORDS] * PARTITIONS
     assert life.commits >= RECORDS // 8
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Awaitable, Iterator, Mapping
+from collections.abc import Awaitable, Coroutine, Iterator, Mapping
 from contextvars import ContextVar
 from functools import cached_property
 from types import CoroutineType
@@ -289,6 +289,7 @@ class Agent(faust.Agent):
         agent_begins()
         runtime = runtime_of(self.app)
         undo_until_s = runtime.failures.undo_until_s.get(self.name, 0.0)
+        aborts = runtime.failures.aborts
         try:
             await held_between(coro, runtime.gate, current_record, undo_until_s)
         except asyncio.CancelledError as error:
@@ -301,14 +302,14 @@ class Agent(faust.Agent):
                     "record is replayed. Catch CancelledError where that is expected."
                 )
                 failure.__cause__ = error
-                await self._report(cast("Stream", aref.stream.get_active_stream()), failure)
+                await self._report(aref, failure, aborts)
         except (Exception, SystemExit) as error:  # noqa: BLE001 - loop root: the agent's own code
-            await self._report(cast("Stream", aref.stream.get_active_stream()), error)
+            await self._report(aref, error, aborts)
         else:
             # Perhaps it never read, because it is switched off: then it regroups nothing.
             runtime.regrouping.discard(self.name)
             if type(current_event_ref.get(None)) is not AgentRef and not self.should_stop:
-                self.add_future(self._read_on(aref))
+                self.add_future(self._read_on([aref]))
 
     async def _unless_refused(self, coro: Awaitable[Any]) -> None:
         """Run an actor; a `ConfigError` ends the worker, because a restart would not help."""
@@ -329,12 +330,12 @@ class Agent(faust.Agent):
             await asyncio.gather(*actors, return_exceptions=True)
         await super().on_stop()
 
-    async def _report(self, stream: Stream, error: Exception | SystemExit) -> None:
+    async def _report(self, aref: ActorRef, error: Exception | SystemExit, aborts: int) -> None:
         """Pass the failure to the policy and the user's callback; errors there end the worker."""
-        runtime = runtime_of(self.app)
+        runtime, stream = runtime_of(self.app), cast("Stream", aref.stream.get_active_stream())
         _keep_subscriptions(stream)
         try:
-            runtime.failures.failed(stream.reader, error)
+            runtime.failures.failed(stream.reader, error, aborts)
             if self._on_error is not None:
                 await self._on_error(self, error)
         except Exception as fault:  # noqa: BLE001 - loop root: else the epoch would never drain
@@ -363,14 +364,24 @@ class Agent(faust.Agent):
             async with self._changing_actors:
                 await self._replace_actors(self.live_actors())
 
-    async def _read_on(self, returned: ActorRef) -> None:
-        """Replace an actor that left its stream by ``return`` or ``break``.
+    def replace_actor_of(self, record: object) -> Coroutine[Any, Any, None]:
+        """Replace the actor that got a record last; the others may have the next records by then.
 
-        The new one gets the next record. Without it every epoch would wait for a reader.
+        If its stream does not show the record, because several tasks read it, all are replaced.
+        """
+        live = self.live_actors()
+        own = [aref for aref in live if aref.stream.get_active_stream().current_event is record]
+        return self._read_on(own or live)
+
+    async def _read_on(self, ended: list[ActorRef]) -> None:
+        """Replace actors that have failed or returned, unless an abort has replaced them meanwhile.
+
+        The new ones get the next records. Without them every epoch would wait for a reader.
         """
         async with self._changing_actors:
-            if returned in self._actors - self._cancelled and not self.should_stop:
-                await self._replace_actors([returned])
+            if not self.should_stop:
+                present = self._actors - self._cancelled
+                await self._replace_actors([aref for aref in ended if aref in present])
 
     async def _replace_actors(self, old: list[ActorRef]) -> None:
         channels = [aref.stream.get_root_stream().channel for aref in old]

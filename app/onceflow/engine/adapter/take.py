@@ -87,10 +87,8 @@ class Taker:
     def _admitted(self, partition: Partition) -> int:
         """Return how many collected records of ``partition`` the gate admits now."""
         held = self.held[partition].records
-        if self.gate.only is not None and partition not in self.gate.only:
-            return 0
         if not self.gate.closed:
-            return len(held)
+            return len(held) if self.gate.only is None or partition in self.gate.only else 0
         limit = self.gate.limits.get(partition)
         if limit is None:
             return 0

@@ -175,7 +175,7 @@ class EndingHere:
         self.gate.left_out.add(record)
         record.ack()
         agents = cast("Any", self.context.app).agents
-        self.inbox.spawn(agents[record.channel.cursor.owner].replace_actors())
+        self.inbox.spawn(agents[record.channel.cursor.owner].replace_actor_of(record))
 
 
 def narrowed(suspected: Suspected, error: BaseException) -> Suspected:

@@ -108,9 +108,10 @@ class Failures(EndsWithEpoch):
     Fields:
         watched: per reader the records that it had in hand at the last `watch`.
         at_closing: records that were in hand when the gate closed last.
-        handled, handled_at: the last error that an agent raised, and its attempt. The agent and a
-            task that it started may both report the same error.
+        handled, handled_at: the last errors of tasks that agents started, and their attempt. The
+            agent and its task may both report the same error.
         undo_until_s: per agent, until when its records take savepoints, on the monotonic clock.
+        aborts: how many attempts were aborted.
         seals_failed: seals that failed in a row; 0 again after a commit.
         let_rest: holds a partition back for a while, after one of its records has cost an attempt.
     """
@@ -126,7 +127,8 @@ class Failures(EndsWithEpoch):
     def __post_init__(self) -> None:
         self.watched: dict[int, _Watched] = {}
         self.at_closing: list[HandedOut] = []
-        self.handled: BaseException | None = None
+        self.aborts = 0
+        self.handled: list[BaseException] = []
         self.handled_at: Stamp | None = None
         self.undo_until_s: dict[str, float] = {}
         self.seals_failed = 0
@@ -141,6 +143,8 @@ class Failures(EndsWithEpoch):
         self, channel: Subscription, batch: Batch, index: int, error: Exception
     ) -> None:
         """Handle a record whose value cannot be decoded; it has had no effects."""
+        if batch.stamp is not self.gate.stamp:
+            return  # a list of an aborted attempt; the replay comes to the record again
         error = explained(channel, batch.run.values[index], error)
         self._unreadable(batch, index, channel.cursor.owner, error)
 
@@ -162,8 +166,12 @@ class Failures(EndsWithEpoch):
         else:
             self._abort(batch.partition, batch.stamp, verdict)
 
-    def failed(self, reader: Reader, error: BaseException) -> None:
-        """Blame a record, abort the attempt or stop the worker, because an agent raised."""
+    def failed(self, reader: Reader, error: BaseException, aborts: int | None = None) -> None:
+        """Blame a record, abort the attempt or stop the worker, because an agent raised.
+
+        ``aborts`` is that field when the actor began. After another abort it is about to be
+        replaced, and its records are read again.
+        """
         if isinstance(error, StaleAttempt):
             self._refused(reader, error)
             return
@@ -173,7 +181,8 @@ class Failures(EndsWithEpoch):
         if isinstance(error, _NOT_THE_RECORD):
             self.context.fail(error)
             return
-        self._blame_raised(reader, error)
+        if aborts in {None, self.aborts}:
+            self._blame_raised(reader, error)
 
     def refused(self, reader: Reader, error: Exception) -> RecordEvent | None:
         """Return the record that a reader has in hand, if it could be ended at once for an error.
@@ -215,10 +224,10 @@ class Failures(EndsWithEpoch):
         stamp = self.handled_at if record is None else self.gate.stamp
         if self._is_handled(error, stamp):
             return
-        self.handled, self.handled_at = error, self.gate.stamp
         if record is not None and not record.acked:
             self._blame_record(reader, record, error)
             return
+        self._note_handled(error)
         gate = self.gate
         cursors = [c for c in gate.cursors if c.in_progress and c.owner == reader.agent]
         readers = [each for each, _ in working(cursors)]
@@ -294,8 +303,8 @@ class Failures(EndsWithEpoch):
             cursor = record.channel.cursor
             alone = part_of(record.batch.run, record.index, record.index + 1)
             cursor.give_back([Batch(alone, record.batch.stamp, readers=0)])
-            cursor.resting.add(partition)
             order(partition, self.isolation.cursors(partition))
+            cursor.resting.add(partition)
             cursor.taken.pop(partition, None)
             self.gate.targets.pop(partition, None)
             if partition in self.gate.limits:
@@ -368,7 +377,7 @@ class Failures(EndsWithEpoch):
         stamp = self.gate.stamp
         if self._is_handled(error, stamp):
             return
-        self.handled, self.handled_at = error, stamp
+        self._note_handled(error)
         if isinstance(error, (*_NOT_THE_RECORD, *_OF_THE_ATTEMPT)):
             self.failed(reader, error)
             return
@@ -376,11 +385,15 @@ class Failures(EndsWithEpoch):
         blamed = Blamed(first.batch.partition, first.offset, last.offset + 1, len(held))
         self._handle(Suspected(reader.agent, first.batch.stamp, blamed), error)
 
+    def _note_handled(self, error: BaseException) -> None:
+        before = self.handled if self.handled_at is self.gate.stamp else []
+        self.handled, self.handled_at = [*before, error], self.gate.stamp
+
     def _is_handled(self, error: BaseException, stamp: Stamp | None) -> bool:
-        """Return whether an error, or one of its group, was handled last, and in this attempt."""
+        """Return whether an error, or one of its group, was handled in this attempt."""
         parts = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-        is_last = any(each is self.handled for each in (error, *parts))
-        return is_last and self.handled_at is stamp
+        is_known = any(each is known for each in (error, *parts) for known in self.handled)
+        return is_known and self.handled_at is stamp
 
     def _blame(self, reader: Reader, error: BaseException, kind: FailureKind | None = None) -> None:
         held = reader.in_hand()
@@ -576,6 +589,11 @@ class Failures(EndsWithEpoch):
             self._try_again(fault, held.record, FailureKind.TOO_SLOW)
         else:
             self._blame(reader, error, FailureKind.TOO_SLOW)
+
+    def aborted(self, ended: EpochEnded) -> None:
+        """Count the abort."""
+        del ended
+        self.aborts += 1
 
     def committed(self, ended: EpochEnded) -> None:
         """Forget the failures that the epoch has left behind."""

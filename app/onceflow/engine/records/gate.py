@@ -201,19 +201,18 @@ class Cursor:
         if batch.stamp is not self.gate.stamp:
             return False
         if batch.belongs_to is not None:
-            # The epoch that passes it on has to have all records before it, also those of a take().
-            self.taken[batch.partition] = batch.next_offset
             self.gate.strayed(batch)
-            return True
-        if self.owner in batch.given_up:
+        elif self.owner in batch.given_up:
             self.gate.given_up(batch, self.owner)
+        elif batch.only and self.owner not in batch.only:
             return True
-        if batch.only and self.owner not in batch.only:
-            return True
-        if batch.run.untimed and batch.run.offsets[0] in batch.run.untimed:
+        elif batch.run.untimed and batch.run.offsets[0] in batch.run.untimed:
             self.gate.untimed(batch, self.owner)
-            return True
-        return False
+        else:
+            return False
+        # The epoch that has sent it on has to have all records before it, also those of a take().
+        self.taken[batch.partition] = batch.next_offset
+        return True
 
     def _next(self) -> Batch | None:
         """Remove and return the first queued batch that may be read now."""

@@ -51,7 +51,11 @@ def order(partition: Partition, readers: Iterable[Cursor]) -> None:
     *others, first = sorted(readers, key=attrgetter("first_until_s"))
     if others and first.first_until_s > time.monotonic():
         first.followers[partition] = others
+        # Another one may have gone first until now, and they would wait for each other.
+        first.resting.discard(partition)
+        first.waiters.wake_all()
         for each in others:
+            each.followers.pop(partition, None)
             each.resting.add(partition)
             each.set_aside(None)
 

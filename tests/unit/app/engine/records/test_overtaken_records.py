@@ -76,3 +76,21 @@ async def test_a_list_fails_behind_which_a_record_was_given_up(tmp_path):
         await driver.settle()
     assert seen[-1] == (2, 1)
     assert all(letters == (offset == 2) for offset, letters in seen)
+
+
+async def test_a_record_is_given_up_behind_one_that_a_list_has_only_collected(tmp_path):
+    app = onceflow.App("shop", topic_partitions=1, on_error="dead_letter")
+    clicks, counts = app.topic("clicks", value_type=int), app.Table("counts", default=int)
+
+    @app.agent(clicks)
+    async def count(stream):
+        async for values in stream.take(3, within=0.2):
+            counts["all"] += len(values)
+            raise OSError("away")
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        seen = watch_commits(app, driver, "shop-dead-letter")
+        await driver.feed_many(clicks, [(None, b"{broken"), (None, 1)])
+        await driver.settle()
+    assert seen[-1] == (2, 2)
+    assert all(offset == letters for offset, letters in seen)

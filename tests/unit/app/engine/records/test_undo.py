@@ -211,3 +211,21 @@ async def test_a_late_record_is_set_aside_although_the_first_agent_to_see_it_fai
             await driver.feed(clicks, click, key="ann", timestamp=at_s)
             await driver.settle()
         assert sent(driver, "late") == [-2]
+
+
+async def test_the_same_error_object_fails_one_record_after_the_other(tmp_path):
+    """As each await of a failed future raises it. The second one went unnoticed."""
+    app, error = onceflow.App("shop", topic_partitions=1, on_error="skip"), OSError("away")
+    copies = app.topic("copies", value_type=int)
+
+    @app.agent(app.topic("clicks", value_type=int))
+    async def copy(stream):
+        async for click in stream:
+            if click < 0:
+                raise error
+            await copies.send(value=click)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed_many("clicks", [(None, click) for click in (-1, -2, 1, -3, 2)])
+        await driver.settle()
+        assert (sent(driver, "copies"), aborts(app)) == ([1, 2], 0)
