@@ -143,7 +143,7 @@ class State:
         disk_mb = sum(each.stat().st_size for each in self._files()) >> 20
         wrong = self._wrong_rows()
         found = usage.figures() | {"disk_mb": disk_mb, "verified": wrong == 0, "wrong": wrong}
-        if phases.exists():  # of ours; a turn has under 100 epochs, so that p99 is the longest
+        if phases.exists():  # of ours; with under 100 epochs in a turn, p99 is the longest
             found["phases_ms"] = phases_of(phases, 0.0)
         return found
 

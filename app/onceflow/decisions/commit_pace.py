@@ -100,7 +100,8 @@ class CommitPace:
         open_s = self._interval_s * OPEN_SHARE_MIN
         if is_behind:
             times = 1 / CLOSED_SHARE_MAX - 1
-            rows_s = max(self._filled_s, median(self._waited_s) * times)
+            # The least wait: brokers take longer for more rows, too, which no long epoch saves.
+            rows_s = max(self._filled_s, min(self._waited_s) * times)
             worthwhile_s = min(median(self._closed_s) * times, rows_s)
             bearable_s = (opened_at_s - self._lost_s) * LOST_SHARE_MAX
             open_s = max(open_s, min(worthwhile_s, bearable_s, self._interval_s_max))

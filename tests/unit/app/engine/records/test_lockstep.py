@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from onceflow.engine.records import lockstep as room
+from onceflow.engine.records.gate import Cursor, Gate
 from onceflow.engine.records.input import Input
 from onceflow.engine.records.run_parts import split
-from onceflow.ids import Partition
+from onceflow.ids import Partition, Stamp
 from onceflow.kafka.records import Run
 from onceflow.limits import PIECE_RECORDS_FIRST, PIECE_RECORDS_MAX
 
@@ -127,3 +128,13 @@ def test_a_piece_is_not_measured_while_its_readers_are_with_another_partition(re
     reading.now_s = 10.0
     assert room.finished(reading.at, reading.pieces[0], 9.95)
     assert reading.at.piece_records == 2 * PIECE_RECORDS_FIRST
+
+
+def test_a_reader_that_goes_first_no_longer_waits_for_the_one_that_did_before():
+    gate, partition = Gate(Stamp(0, 0)), Partition("in", 0)
+    one, other = readers = [Cursor(gate, print), Cursor(gate, print)]
+    for first in readers:
+        first.first_until_s = max(one.first_until_s, room.time.monotonic()) + 60
+        room.order(partition, readers)
+    assert (one.resting, one.followers) == ({partition}, {})
+    assert (other.resting, other.followers) == (set(), {partition: [one]})
