@@ -6,9 +6,9 @@ nothing by them, and commits at every interval, for the lowest latency. If its a
 work and commits are slow (several two-phase sinks, a busy broker, three replicas), the gate stays
 open longer. Records that wait at a commit do not show that: under load there are always some.
 
-Writing changed rows takes the longer the more there are, and in a large table few rows change
-twice. There a longer epoch saves nothing and only makes a longer pause. So its rows bound an epoch,
-as far as the waiting for brokers and sinks stays within its share.
+The time to write changed rows grows with their number, and in a large table few rows change twice.
+There a longer epoch saves nothing and only makes a longer pause. So an epoch grows only until it
+changes `ROWS_MAX` rows, unless commits would then take too much of the time.
 
 An aborted epoch is processed again. So after each abort epochs begin short, and grow with the time
 that passes without another.
@@ -38,6 +38,10 @@ LOST_SHARE_MAX: Final = 0.1
 
 ROWS_MAX: Final = 15_000
 """Changed rows of tables up to which an epoch grows: they take some 0.1 s to write."""
+
+_OPEN_PER_CLOSED_MIN: Final = 2
+"""However many rows change, the gate stays open so many times as long as a commit takes. Where even
+a short epoch changes the same many rows, as with hopping windows, a shorter one only costs more."""
 
 _REMEMBERED: Final = 7
 """Number of last commits whose median counts, so that a single slow one changes nothing."""
@@ -99,10 +103,10 @@ class CommitPace:
         """
         open_s = self._interval_s * OPEN_SHARE_MIN
         if is_behind:
-            times = 1 / CLOSED_SHARE_MAX - 1
-            # The least wait: brokers take longer for more rows, too, which no long epoch saves.
-            rows_s = max(self._filled_s, min(self._waited_s) * times)
-            worthwhile_s = min(median(self._closed_s) * times, rows_s)
+            closed_s, open_per_closed = median(self._closed_s), 1 / CLOSED_SHARE_MAX - 1
+            # The shortest wait for brokers and sinks is the fixed cost of a commit.
+            least_s = max(min(self._waited_s) * open_per_closed, closed_s * _OPEN_PER_CLOSED_MIN)
+            worthwhile_s = min(closed_s * open_per_closed, max(self._filled_s, least_s))
             bearable_s = (opened_at_s - self._lost_s) * LOST_SHARE_MAX
             open_s = max(open_s, min(worthwhile_s, bearable_s, self._interval_s_max))
         return max(closed_at_s + self._interval_s, opened_at_s + open_s)

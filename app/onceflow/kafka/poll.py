@@ -120,7 +120,7 @@ _JOIN_S_MAX = 3.0
 
 _LATE_S_MAX = 60.0
 """How late a request may arrive after its connection or session was lost: the client's timeout.
-Of two processes that really share a name, the first one leaves that has lost neither so lately."""
+A member that is fenced later than this shares its name with another process, and leaves."""
 
 
 class PollThread:
@@ -587,8 +587,8 @@ class PollThread:
                 return
         self._is_name_refused |= is_name_held(error)
         failure = classify(error, where)
-        calm_s = time.monotonic() - max(self._session_lost_s, self.connection.last_s)
-        if is_name_taken(error) and calm_s < _LATE_S_MAX:
+        since_loss_s = time.monotonic() - max(self._session_lost_s, self.connection.last_s)
+        if is_name_taken(error) and since_loss_s < _LATE_S_MAX:
             self._is_name_refused = True
             failure = Unreachable(
                 "Kafka has fenced this worker just after it lost a connection or its session,"

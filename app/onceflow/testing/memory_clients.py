@@ -414,7 +414,7 @@ class MemoryTransactions:
         return len(keys)
 
     def savepoint(self) -> Callable[[], bool]:
-        """Return a function that takes back later records, unless the real producer cannot."""
+        """Return a function that takes back later records without headers, partition or report."""
         records, reports = len(self._entries), len(self._reports)
 
         def roll_back() -> bool:

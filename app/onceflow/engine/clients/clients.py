@@ -311,7 +311,7 @@ class Clients:
             ended = await self.answered(end, min(until_s, time.monotonic() + FORGOTTEN_S))
         except OnceflowError as error:  # most often there is nothing to end
             self._context.trouble.note(error)
-            if isinstance(error, Unreachable):  # else it may not look, and would warn each time
+            if isinstance(error, Unreachable):  # a lack of rights would be logged each time
                 log_unchecked(error)
         else:
             if not ended:

@@ -51,8 +51,8 @@ JOINED_ROWS_PER_EPOCH: Final = 20_000
 of its own."""
 
 _BYTES_KEPT: Final = 8_000_000
-"""Memory that a partition's rows may take after an epoch, to save reading them again. More showed
-no gain. `keep_cells` bounds the sum of all partitions."""
+"""Memory that a partition's rows may take after an epoch, to save reading them again.
+`keep_cells` bounds the sum of all partitions."""
 
 _RECORD_BYTES: Final = 300
 """Memory that Python needs for a record besides its value."""

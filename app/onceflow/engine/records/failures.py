@@ -169,8 +169,8 @@ class Failures(EndsWithEpoch):
     def failed(self, reader: Reader, error: BaseException, aborts: int | None = None) -> None:
         """Blame a record, abort the attempt or stop the worker, because an agent raised.
 
-        ``aborts`` is that field when the actor began. After another abort it is about to be
-        replaced, and its records are read again.
+        ``aborts`` is the number of aborts before the actor began. After a further one no record is
+        blamed: the actor is about to be replaced, and its records are read again.
         """
         if isinstance(error, StaleAttempt):
             self._refused(reader, error)

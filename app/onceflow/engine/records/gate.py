@@ -210,7 +210,7 @@ class Cursor:
             self.gate.untimed(batch, self.owner)
         else:
             return False
-        # The epoch that has sent it on has to have all records before it, also those of a take().
+        # That was an effect: its epoch needs all earlier records, also those that a take() holds.
         self.taken[batch.partition] = batch.next_offset
         return True
 

@@ -102,14 +102,22 @@ def test_steady_work_costs_no_more_commits_than_the_interval_alone():
 def after_rows(rows, waited_s):
     pace = paced()
     for _ in range(7):
-        pace.committed(10.0, open_s=2.0, closed_s=0.5 + waited_s, written=Written(rows, 0.5))
+        pace.committed(10.0, open_s=2.0, closed_s=0.3 + waited_s, written=Written(rows, 0.3))
     return due_s(pace) - 10.0
 
 
 def test_an_epoch_grows_only_until_it_changes_so_many_rows_that_its_pause_is_long():
     assert after_rows(ROWS_MAX, waited_s=0.01) == pytest.approx(2.0)
-    assert after_rows(5 * ROWS_MAX, waited_s=0.01) == pytest.approx(0.4)
+    assert after_rows(2 * ROWS_MAX, waited_s=0.01) == pytest.approx(1.0)
 
 
 def test_waiting_for_slow_sinks_keeps_its_tenth_however_many_rows_change():
     assert after_rows(5 * ROWS_MAX, waited_s=0.2) == pytest.approx(1.8)
+
+
+def test_epochs_that_all_change_the_same_many_rows_leave_agents_two_thirds_of_the_time():
+    pace, open_s = paced(), 2.0
+    for _ in range(20):
+        pace.committed(10.0, open_s, closed_s=0.41, written=Written(4 * ROWS_MAX, 0.4))
+        open_s = due_s(pace) - 10.0
+    assert open_s == pytest.approx(0.82)
