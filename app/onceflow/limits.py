@@ -333,9 +333,9 @@ CLOSING_S_MAX = 0.25
 windows. No record is processed meanwhile."""
 
 CLOSING_SHARE = 0.2
-"""The part of that time after which an epoch stops if it has closed as many windows as it changed.
-So nobody waits for long when a day of windows closes, and an agent that makes a window of each
-record cannot make more than are closed."""
+"""The share of that time after which an epoch stops if records are waiting and it has closed as
+many windows as it changed. So records do not wait long while a day of windows closes, and an agent
+that opens a window per record cannot open more than are closed."""
 
 CLOSING_TIMES_BOUNDED = 16
 """How many times as long these calls may take in a run that ends when all is read. On a busy

@@ -36,7 +36,7 @@ LOOP_ROOTS: dict[str, str] = {
     "onceflow.engine.adapter.topic:Topic.send": "a user's codec raised; it is named and raised",
     "onceflow.engine.adapter.topic:Topic._encoded": "likewise, of one record of a batch",
     "onceflow.engine.records.ahead:AgentCalls._call": "a called function raised; on_error decides",
-    "onceflow.engine.records.held:held_between": "an actor gets what it waited for raised",
+    "onceflow.engine.records.undo_scope:with_savepoints": "an actor gets what it waited for raised",
     "onceflow.engine.records.ahead:AgentCalls._results": "a codec raised; the agent meets it too",
     "onceflow.engine.records.returned:_copied": "a class refuses to be copied; it is called again",
     "onceflow.engine.records.topic_time:TopicTime._one_by_one": "its record is to blame",

@@ -17,6 +17,7 @@ while others are read is not silent.
 
 The engine keeps the `TaskClock` of the last committed epoch, and adopts the next one with the
 commit. So time moves between two epochs: no record pays for it, and an abort has nothing to undo.
+Only tasks with timers also follow it from record to record (`engine.event_time.punctuation`).
 The clocks of the inputs are in the markers. Those of the tables are not: after a restart they
 follow from the inputs, and each table knows itself which windows it has closed (`StoredGrace`).
 
@@ -322,6 +323,19 @@ class TaskClock:
         """Return the clocks with all tables moved on to a time, when nothing is left to read."""
         reached = {each: max(self.reached.get(each, clock_ms), clock_ms) for each in feeds}
         return replace(self, reached=reached)
+
+    def at_least(self, reached: Mapping[Feeds, int]) -> TaskClock:
+        """Return the clocks with some tables moved on to the times that they reached meanwhile."""
+        raised = {
+            each: max(self.reached.get(each, at_ms), at_ms) for each, at_ms in reached.items()
+        }
+        return replace(self, reached={**self.reached, **raised}) if raised else self
+
+    def holding(
+        self, feeds: Feeds, now_ms: int, patience: Callable[[str], Patience]
+    ) -> set[Partition]:
+        """Return the partitions that hold a table back, because they are not idle."""
+        return {*_holding(_feeding(self.inputs, feeds), now_ms, patience)}
 
     def lowered(self, clock_ms: int, read: TaskClock) -> TaskClock:
         """Return the clocks with no table further than this, unless it has ``read`` more."""

@@ -48,6 +48,7 @@ from onceflow.decisions.epoch_positions import (
     judge,
     release,
     to_send,
+    without_attempts,
 )
 from onceflow.decisions.epoch_waits import Waits
 from onceflow.decisions.epoch_wishes import Goodbye, Wishes
@@ -321,7 +322,7 @@ class CommitEpochs:
         """Fulfil the requests that came during the last epoch, in the one order that is safe."""
         invariant(self._pending is None, "INV-EPOCH-4: assignments change between epochs only")
         if self._stop_message is not None:
-            return self._fail(self._stop_message, exit_code=1)
+            return self._stop_for_record(self._stop_message)
         wishes = self._wishes
         effects = [*self.branch.settle(), *self._forget(wishes.lost)]
         wishes.lost.clear()
@@ -338,6 +339,22 @@ class CommitEpochs:
             return [*effects, *self._fail(branches.HANDED_OVER, exit_code=1)]
         wishes.goodbye = Goodbye.POSSIBLE
         return [*effects, *self._go_on()]
+
+    def _stop_for_record(self, message: str) -> list[EpochEffect]:
+        """Release all partitions if that is possible, then exit (``on_error="stop"``).
+
+        Without the release the next owner would count this exit as a crash that the record caused,
+        and after a few of them keep the record from the corrected agent.
+        """
+        wishes = self._wishes
+        if (
+            wishes.lost
+            or self.branch.is_left
+            or not wishes.unreleased({*self._claimed}, self._claimed)
+        ):
+            return self._fail(message, exit_code=1)
+        positions = release(without_attempts(self._claimed), self._claimed.keys())
+        return [*self._begin(), *self._decide(EpochKind.RELEASE, positions)]
 
     def _departing(self) -> set[Partition]:
         """Return the partitions to release; a stop releases none while a branch is left."""
@@ -547,7 +564,7 @@ class CommitEpochs:
 
     def _record_failed(self, event: ev.RecordFailed) -> list[EpochEffect]:
         self._waits.record_failed(event.reopen_after_s)
-        self._stop_message = event.stop_message
+        self._stop_message = self._stop_message or event.stop_message
         return self._abort()
 
     def _offsets_refused(self, _: ev.OffsetsRefused) -> list[EpochEffect]:
@@ -555,7 +572,7 @@ class CommitEpochs:
         return self._abort()
 
     def _send_failed(self, event: ev.SendFailed) -> list[EpochEffect]:
-        self._stop_message = event.stop_message
+        self._stop_message = self._stop_message or event.stop_message
         if event.kind is not ev.SendFailure.FATAL:
             return self._abort() if event.kind is ev.SendFailure.BLAMED else self._abort_unasked()
         self._doubt.question = MarkerQuestion.ABORTED

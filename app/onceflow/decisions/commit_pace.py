@@ -112,13 +112,18 @@ class CommitPace:
         return max(closed_at_s + self._interval_s, opened_at_s + open_s)
 
     @property
+    def commits_early(self) -> bool:
+        """Whether the settings allow a commit before the interval has passed."""
+        return self._early_s < self._interval_s
+
+    @property
     def early_at_s(self) -> float:
         """Return the earliest time for a commit when no record is left to process.
 
         Early commits use up what the interval allows and the last commits did not need. So steady
         work, be it little or much, causes no more commits than without them.
         """
-        if self._early_s >= self._interval_s:
+        if not self.commits_early:
             return inf
         spared_s = self._committed_s[0] + _EARLY_MAX * self._interval_s
         return max(self._committed_s[-1] + self._early_s, spared_s)

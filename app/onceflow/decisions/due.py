@@ -10,8 +10,9 @@ late (INV-ALARM-1). The alarm of a window is its due time, which its key contain
 
 Handling one entry may change other tables: counts per key, for instance, may go into a table of
 maxima, which has to be handled after them. So the order is that of due times over all tables. At
-equal times it is the order in which the app declares the tables, with timers last (INV-DUE-1).
-During a call, every window that comes later in this order is open, even if the clock is beyond it.
+equal times it is the order in which the app declares the tables, with timers last (INV-DUE-1),
+and within a table the order of the keys. During a call, every window that comes later in this order
+is open, even if the clock is beyond it.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 from onceflow.errors import invariant
 
-Key = TypeVar("Key")
+Key = TypeVar("Key", bytes, str, int)
 
 _END_MS = 1 << 63
 """Later than everything."""
@@ -58,9 +59,8 @@ class DueEntries(Generic[Key]):
         self.least_ms = _END_MS if self._alarm is None else self._alarm[0]
         self._due_of = due_of
         self._clock_ms = clock_ms
-        self._rung: list[tuple[int, int, Key]] = []
-        """A heap of (due time, number, key). Invariant: its first is due before all others."""
-        self._count = 0
+        self._rung: list[tuple[int, Key]] = []
+        """A heap of (due time, key). Invariant: its first is due before all others."""
 
     def look_again(self, key: Key) -> None:
         """Take up an entry that was made or changed after its alarm was read."""
@@ -72,14 +72,13 @@ class DueEntries(Generic[Key]):
         if due_ms > self._clock_ms:
             self.known_ms = min(self.known_ms, due_ms - 1)
         else:
-            self._count += 1
-            heappush(self._rung, (due_ms, self._count, key))
+            heappush(self._rung, (due_ms, key))
             self.least_ms = min(self.least_ms, due_ms)
 
     def next_due_ms(self) -> int | None:
         """Return when the next entry is due; None if there is none."""
         while self._hear():
-            expected_ms, _, key = self._rung[0]
+            expected_ms, key = self._rung[0]
             if self._due_of(key) == expected_ms:
                 self.least_ms = expected_ms
                 return expected_ms
@@ -90,7 +89,7 @@ class DueEntries(Generic[Key]):
 
     def _hear(self) -> bool:
         """Read alarms until no later one can belong to an entry that is due before the first."""
-        while self._alarm is not None and not (self._rung and self._rung[0][0] <= self._alarm[0]):
+        while self._alarm is not None and not (self._rung and self._rung[0] <= self._alarm):
             alarm_ms, key = self._alarm
             due_ms = self._due_of(key)
             invariant(
@@ -107,7 +106,7 @@ class DueEntries(Generic[Key]):
 
     def take(self) -> Key:
         """Return the entry of which ``next_due_ms`` gave the time; the caller deletes it."""
-        return heappop(self._rung)[2]
+        return heappop(self._rung)[1]
 
 
 class Turn(NamedTuple):

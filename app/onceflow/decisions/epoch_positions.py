@@ -187,6 +187,14 @@ def release(
     }
 
 
+def without_attempts(positions: Mapping[Partition, Claimed]) -> dict[Partition, Claimed]:
+    """Return the same positions, with no crash counted against their next records."""
+    return {
+        partition: replace(position, attempts=0, is_noted=False, outlived=0)
+        for partition, position in positions.items()
+    }
+
+
 def to_send(
     pending: PendingTransaction, own: Incarnation, committed: Mapping[Partition, Claimed]
 ) -> dict[Partition, PositionToCommit]:

@@ -2,10 +2,9 @@
 
 A failed attempt is aborted and replayed if the failing record has left a part of its effects in the
 epoch. A failing batch is halved on each replay until one record is left; ``plan`` then cuts the
-epochs so that this record is the first and only one of its epoch. Its marker has its offset, and
-counts each attempt *before* it begins (``epoch_events.NoteAttempt``), so that a record that kills
-the process is counted too. Once the attempts are used up, the replay asks ``ending``, and the
-record is dead-lettered or skipped, or stops the worker, instead of going to the agent.
+epochs so that this record is the first and only one of its epoch. Once its attempts are used up,
+the replay asks ``ending``, and the record is dead-lettered or skipped, or stops the worker, instead
+of going to the agent. These attempts are counted in memory, per agent.
 
 Per agent the records in a row are counted that used up all of their attempts for the same cause.
 After ``EQUAL_FAILURES`` of them further ones are given up at their first failure. Now and then one
@@ -14,8 +13,10 @@ still gets all of its attempts, and a retry that succeeds resets the count.
 A process that dies without a failed record leaves no blame, and the record may be thousands behind
 the committed offset. After ``PROBATION_ATTEMPTS`` owners were lost at one offset, the record there
 is tried alone, and the next ones are read carefully: in epochs of 1, 4, 16 ... records of one
-partition at a time. If the process dies again, its commits have come closer to the record. An
-ordinary kill, with progress before the next one, costs nothing.
+partition at a time. If the process dies again, its commits have come closer to the record. Only for
+such a record does the marker count each attempt *before* it begins (``epoch_events.NoteAttempt``),
+because that count is held against all agents of the topic. An ordinary kill costs no attempt, even
+during a retry.
 
 Must never import anything that acts; waiting is the engine's.
 """
@@ -499,8 +500,8 @@ class FailurePolicy:
                 suspect.first = in_hand[partition]
                 suspect.end_offset = max(suspect.end_offset, Offset(suspect.first + 1))
                 suspect.records = min(suspect.records, suspect.end_offset - suspect.first)
-                single = suspect.records == 1 and not self._ended(suspect)
-                if single and suspect.noted is _Noted.NO:
+                may_kill = _ANY_AGENT in suspect.attempts and not self._ended(suspect)
+                if may_kill and suspect.noted is _Noted.NO:
                     return NoteFirst(partition)
                 return TryAlone(partition, suspect.records)
             if suspect.noted is _Noted.YES:

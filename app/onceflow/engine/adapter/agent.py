@@ -38,8 +38,8 @@ from onceflow.engine.records.event import (
     current_record,
     passed_on,
 )
-from onceflow.engine.records.held import held_between
 from onceflow.engine.records.sender import Sender
+from onceflow.engine.records.undo_scope import with_savepoints
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import ConfigError, OutsideRecord, ProcessingError, SerializationError
 from onceflow.observe.events import LogEvent
@@ -291,7 +291,7 @@ class Agent(faust.Agent):
         undo_until_s = runtime.failures.undo_until_s.get(self.name, 0.0)
         aborts = runtime.failures.aborts
         try:
-            await held_between(coro, runtime.gate, current_record, undo_until_s)
+            await (with_savepoints(coro, runtime.gate, undo_until_s) if undo_until_s else coro)
         except asyncio.CancelledError as error:
             if self.should_stop:
                 raise
@@ -476,6 +476,7 @@ class Agent(faust.Agent):
             OutcomeUnknown: the request may or may not have been sent.
         """
         self._refuse_wait("ask", delivery)
+        _refuse_in_callback()
         runtime = runtime_of(self.app)
         replies = replies_of(self.app).consumer
         if delivery != "exactly_once":
@@ -600,6 +601,17 @@ class Agent(faust.Agent):
                 "Nothing was sent. Use cast() or send() and read the answer from a topic, or "
                 "ask(..., delivery='at_least_once'), which sends outside the transaction."
             )
+
+
+def _refuse_in_callback() -> None:
+    """Reject ``ask`` in a callback, during which no agent may process the request."""
+    record = current_record()
+    if record is not None and not record.channel.is_read:
+        raise OutsideRecord(
+            "ask() was called from on_window_close or on_due. No agent processes records while a "
+            "callback runs, so the reply could not arrive. Nothing was sent. Use send() or cast(), "
+            "and continue in the agent that receives the record."
+        )
 
 
 def _keep_subscriptions(stream: Stream) -> None:

@@ -114,7 +114,7 @@ def install(app: AppT, conf: Any) -> None:
     from onceflow.engine.adapter.stream import Stream  # noqa: PLC0415
     from onceflow.engine.adapter.topic import Topic  # noqa: PLC0415
     from onceflow.engine.adapter.worker import Worker  # noqa: PLC0415
-    from onceflow.engine.records.event import CarriedEvent  # noqa: PLC0415
+    from onceflow.engine.records.channel_event import CarriedEvent  # noqa: PLC0415
     from onceflow.engine.records.json_codec import install_json_codec  # noqa: PLC0415
     from onceflow.engine.records.schema_codec import install_schema_formats  # noqa: PLC0415
     from onceflow.engine.tables.global_table import GlobalTable  # noqa: PLC0415

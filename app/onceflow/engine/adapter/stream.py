@@ -43,7 +43,7 @@ from onceflow.engine.records.event import (
 from onceflow.engine.records.gate import Cursor
 from onceflow.engine.records.reader import Acks, Batch, Blamed, HandedOut, Reader
 from onceflow.engine.records.schema_codec import check_passed_on
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import punctuator_of, runtime_of
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -179,13 +179,13 @@ class Stream(faust.Stream):
     async def _records(self, channel: Topic) -> AsyncGenerator[Any, None]:  # noqa: C901, PLR0912, PLR0915
         # Hot loop: one function, because a call per record would cost more than its work.
         cursor = channel.cursor
-        gate = cursor.gate
-        app = self.app
+        gate, app = cursor.gate, self.app
         decode, values_of = channel.reading()
         processors = self._processors
         set_current = current_event_ref.set
         event: RecordEvent | None = None
         sensed = Sensed.of(app, self)
+        punctuator = punctuator_of(app)
         task = asyncio.current_task()
         started_here = await self._begin()
         try:
@@ -194,15 +194,16 @@ class Stream(faust.Stream):
                 regrouping = self._regrouping
                 if regrouping and not gate.closed and await self._regroup(regrouping, batch):
                     continue
-                stamp = batch.stamp
                 values = values_of(batch.run)
                 count = len(values)
                 while cursor.batch is batch:
                     if gate.closed and not await gate.admits(cursor, batch):
-                        # The stamp may have changed while the gate was closed.
-                        stamp = batch.stamp
                         continue
                     index = cursor.index
+                    if punctuator is not None and punctuator.interrupts(cursor, batch, index):
+                        await punctuator.step()
+                        continue
+                    stamp = batch.stamp
                     cursor.in_progress += 1
                     cursor.index = index + 1
                     if cursor.index == count:
@@ -227,6 +228,8 @@ class Stream(faust.Stream):
                         sensed.ends()
                     if stamp is not gate.stamp:
                         await self._after_abort()
+                    elif event.live is False:
+                        pass  # The agent has called event.ack().
                     elif self.enable_acks or value is FILTERED:
                         event.live = False
                         cursor.in_progress -= 1
@@ -335,7 +338,7 @@ class Stream(faust.Stream):
                 yield made
                 if sensed:
                     sensed.ends()
-                await self._finish_slice(event, 1)
+                await self._finish_slice(event)
         except StopAsyncIteration:
             return
         finally:
@@ -367,21 +370,23 @@ class Stream(faust.Stream):
             if not await cursor.gate.admits(cursor, batch):
                 return None
             stop = cursor.gate.admitted(batch)
+        punctuator = punctuator_of(self.app)
+        if punctuator is not None and punctuator.interrupts(cursor, batch, start):
+            await punctuator.step()
+            return None
         cursor.in_progress += 1
         return batch, start, stop
 
     def _is_envelope_processor(self, processor: Any) -> bool:
         return isinstance(processor, MethodType) and processor.__func__ is _UNWRAP
 
-    async def _finish_slice(self, event: RecordEvent, claimed: int) -> None:
+    async def _finish_slice(self, event: RecordEvent) -> None:
         cursor = event.channel.cursor
         if event.batch.stamp is not cursor.gate.stamp:
             await self._after_abort()
             return
         self.reader.handed_out = None
-        event.live = False
-        cursor.in_progress -= claimed
-        cursor.gate.progressed()
+        event.ack()
         if monotonic() > self._turn_ends_s:
             await self._let_others_run()
 
@@ -564,8 +569,11 @@ class Stream(faust.Stream):
         channel, processors = cast("Topic", self.channel), self._processors
         if not (all(map(self._is_envelope_processor, processors[:-1])) and regrouping.takes(batch)):
             return False
-        cursor = channel.cursor
+        cursor, punctuator = channel.cursor, punctuator_of(self.app)
         start = cursor.index
+        if punctuator is not None and punctuator.interrupts(cursor, batch, start):
+            await punctuator.step()
+            return True
         stop, keys, values, times_ms = regrouping.take(batch, start)
         if stop == start:
             return False
@@ -582,7 +590,7 @@ class Stream(faust.Stream):
             done += sender.send_batch(name, keys[some], values[some], times_ms[some])
             await asyncio.sleep(0)
         self.events_total += done
-        await self._finish_slice(event, 1)
+        await self._finish_slice(event)
         return True
 
     def _repartition_topic(self, name: str, partitions: int | None) -> Any:

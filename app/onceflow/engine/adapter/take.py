@@ -22,7 +22,7 @@ from onceflow.engine.records.event import (
 )
 from onceflow.engine.records.gate import Collected
 from onceflow.engine.records.reader import Batch, Reader
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import punctuator_of, runtime_of
 from onceflow.ids import Partition, Stamp
 
 if TYPE_CHECKING:
@@ -54,6 +54,7 @@ class Taker:
 
     async def lists(self) -> AsyncGenerator[list[RecordEvent], None]:
         """Yield lists of events; the caller passes each to `finish` or `leave`."""
+        punctuator = punctuator_of(self.stream.app)
         while not self.stream.should_stop:
             if self.stamp is not self.gate.stamp:
                 self._forget_ghosts()
@@ -63,6 +64,9 @@ class Taker:
                     await self._collect()
                 except StopAsyncIteration:
                     return  # the subscription ended
+                continue
+            if punctuator and punctuator.interrupts(self.cursor, *self.held[partition].records[0]):
+                await punctuator.step()
                 continue
             events = await self._hand_out(partition)
             if events:
@@ -170,7 +174,9 @@ class Taker:
             elif batch.stamp is self.gate.stamp:
                 self.cursor.in_progress -= 1
         if events:
+            # The last record that was decoded may have been filtered out.
             self.stream.current_event = events[-1]
+            current_event_ref.set(RecordRef(events[-1]))
             self.stream.events_total += len(events)
         self.gate.progressed()
         return events

@@ -9,8 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -19,13 +18,13 @@ from onceflow.decisions import epoch_events as ev
 from onceflow.decisions.commit_epoch import UNDECIDED, CommitEpochs, EpochState
 from onceflow.decisions.commit_pace import CommitPace, Written
 from onceflow.decisions.crash_points import CrashPoint
+from onceflow.decisions.epoch_positions import EpochKind
 from onceflow.decisions.succession import ALONE
 from onceflow.engine.clients.context import Context
 from onceflow.engine.clients.positions import record_of
 from onceflow.engine.clients.succession import Report, report_note
 from onceflow.engine.commit.membership import departing
 from onceflow.engine.records.gate import restamp
-from onceflow.engine.records.held import hold, in_hand, spares_others
 from onceflow.engine.records.input import HeldBy
 from onceflow.engine.records.isolation import REST_FACTOR
 from onceflow.engine.stores.by_clock import Clock
@@ -37,11 +36,15 @@ from onceflow.errors import (
     SerializationError,
     StaleAttempt,
     TransactionAborted,
+    invariant,
 )
 from onceflow.ids import Offset, Partition
+from onceflow.kafka.errors import ProducerFull
 from onceflow.limits import RETRY_BACKOFF_S_MAX
 from onceflow.observe.catalogue import TransactionOutcome
+from onceflow.observe.events import LogEvent
 from onceflow.observe.health import Heartbeat
+from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.engine.commit.open_epoch import OpenEpoch
@@ -49,18 +52,15 @@ if TYPE_CHECKING:
     from onceflow.engine.commit.transaction_jobs import TransactionJobs
     from onceflow.engine.commit.unassigned_sends import UnassignedSends
     from onceflow.engine.delivery.two_phase import TwoPhase
-    from onceflow.engine.records.event import RecordEvent
     from onceflow.engine.records.failures import Failures
-    from onceflow.engine.records.gate import Cursor
+
+log = EventLogger(__name__)
 
 _IDLE_S = 1.0
 """How often an epoch ends where nothing comes: time may close windows."""
 
-_IN_HAND_S = 0.05
-"""How long an epoch waits for records in hand that have had no effects yet."""
-
-_LAG_S = 0.5
-"""How often it looks whether it waits for the same one, after which others have read on already."""
+_TOWARDS_COMMIT = (ev.Drained, ev.Sealed, ev.Prepared)
+"""The events that move an epoch towards its commit."""
 
 _CANCEL_S = 0.5
 """How long the cancelled callbacks of an aborted epoch may take to end."""
@@ -133,6 +133,9 @@ class EpochDriver:
             self.context.fail(error)
 
     async def _take(self, event: ev.EpochEvent) -> None:
+        if self.gate.rejected is not None and isinstance(event, _TOWARDS_COMMIT):
+            self.send_refused(self.gate.rejected)
+            return
         for effect in self.machine.handle(event):
             if self.context.ended is None:
                 await self._perform(effect)
@@ -160,6 +163,7 @@ class EpochDriver:
                 self.inbox.spawn(self.two_phase.prepare(effect))
             case fx.CommitTransaction():
                 # Offsets and markers join the transaction; then it is committed.
+                self._stop_effects()
                 self.inbox.spawn(self.transactions.finish(effect))
             case fx.Apply():
                 # The changes are written to the stores, and the futures of sends resolve.
@@ -172,6 +176,21 @@ class EpochDriver:
                 await self.transactions.begin(effect)
             case fx.OpenGate():
                 self._open_gate(effect)
+
+    def _stop_effects(self) -> None:
+        """Check that the transaction is complete, and admit no effect until the gate opens."""
+        gate, pending = self.gate, self.machine.on_the_way
+        gate.is_committing = True
+        if pending is not None and pending.kind is EpochKind.RECORDS:
+            invariant(
+                gate.rejected is None,
+                "INV-EPOCH-8: no offset is committed after an effect of its record was rejected",
+                rejected=gate.rejected,
+            )
+            invariant(
+                not any(cursor.in_progress for cursor in gate.cursors),
+                "INV-EPOCH-9: no record is in flight while a transaction commits",
+            )
 
     async def _abort_step(self, effect: fx.AbortStep) -> None:
         """Perform a step of an abort, or one that finds out whether a transaction was committed."""
@@ -229,7 +248,7 @@ class EpochDriver:
             now_s = time.monotonic()
             is_behind, early_s = self._is_behind(), self.pace.early_at_s - now_s
             due_s = self.pace.due_s(self.closed_s, self.opened_s, is_behind=is_behind)
-            wait_s = due_s - now_s
+            wait_s = 0.0 if self._has_only_due_work() else due_s - now_s
             if wait_s > 0 and not is_behind and early_s > 0:
                 await asyncio.sleep(min(wait_s, early_s))
                 continue
@@ -257,6 +276,16 @@ class EpochDriver:
             )
         )
 
+    def _has_only_due_work(self) -> bool:
+        """Return whether the next epoch should end at once, to continue closing windows."""
+        return (
+            self.pace.commits_early
+            and not any(
+                each.in_progress or each.batch or each.batches for each in self.gate.cursors
+            )
+            and self.work.has_due_work()
+        )
+
     def is_idle(self) -> bool:
         """Return whether an epoch could only show that time has passed, which is soon enough."""
         by_wall = [each for each in self.context.tables() if each.kind.clock is Clock.WALL]
@@ -267,6 +296,7 @@ class EpochDriver:
             or self.context.is_bounded
             or self.context.succession.is_changing
             or any(each.parts for each in by_wall)
+            or self.work.has_due_work()
         )
 
     def _is_behind(self) -> bool:
@@ -285,7 +315,10 @@ class EpochDriver:
     def send_refused(self, error: BaseException) -> None:
         """End the open attempt, because its transaction refused a send."""
         commit_epoch, refusals = self.machine.commit_epoch, self.refusals
-        if not isinstance(error, TransactionAborted):
+        if isinstance(error, (ProducerFull, StaleAttempt)):
+            log.warning(LogEvent.EPOCH_ABORTED, commit_epoch=commit_epoch, error=str(error))
+            self.inbox.post(ev.SendFailed(commit_epoch, ev.SendFailure.ABORTABLE))
+        elif not isinstance(error, TransactionAborted):
             if isinstance(error, Fenced):
                 refusals.fenced(commit_epoch, error)
             self.inbox.post(ev.SendFailed(commit_epoch, ev.SendFailure.FATAL))
@@ -311,7 +344,6 @@ class EpochDriver:
         self._closed_at_s = self.closed_s = time.monotonic()
         read = [at.partition for at in self.inflow.inputs.busy]
         self.gate.close(self.machine.committed_offsets, read)
-        hold(self.gate, [each for each in self.gate.cursors if each.is_slow or each.followers])
         if self.gate.is_drained():
             self._report_drained()
         else:
@@ -320,28 +352,12 @@ class EpochDriver:
     async def _wait_drained(self) -> None:
         bound_s = self.context.settings.record_bound_s
         self.failures.draining()
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self.gate.wait_drained(), _IN_HAND_S)
-        hold(self.gate, self.gate.cursors)
-        sparing = asyncio.ensure_future(self._spare_others())
         try:
             await asyncio.wait_for(self.gate.wait_drained(), bound_s)
         except TimeoutError:
             self.failures.overdue(self.machine.commit_epoch)
             return
-        finally:
-            sparing.cancel()
         self._report_drained()
-
-    async def _spare_others(self) -> None:
-        """Replay the epoch if others wait for an agent that can go first in the replay."""
-        held: Mapping[Cursor, RecordEvent] = {}
-        while True:
-            await asyncio.sleep(_LAG_S)
-            before, held = held, in_hand(self.gate.cursors)
-            if spares_others(before, held):
-                self.inbox.post(ev.DrainTimedOut(self.machine.commit_epoch))
-                return
 
     def _report_drained(self) -> None:
         offsets: dict[Partition, Offset] = dict(self.machine.committed_offsets)
@@ -380,6 +396,8 @@ class EpochDriver:
                 return
             self.refusals.changelogs = await self.work.seal()
         except StaleAttempt:
+            if self.gate.rejected is not None:
+                self.send_refused(self.gate.rejected)
             return
         except SerializationError as error:
             self.inbox.post(await self.refusals.blame(effect.commit_epoch, error))
@@ -441,8 +459,8 @@ class EpochDriver:
             self._closed_at_s = 0.0
         self.opened_s = time.monotonic()
         self.gate.open()
-        if self.gate.is_torn or self.context.succession.gives_back:
-            self.gate.is_torn = self.context.succession.gives_back = False
+        if self.context.succession.gives_back:
+            self.context.succession.gives_back = False
             self.inbox.post(ev.RecordFailed(self.machine.stamp))
         self.inflow.release_all(HeldBy.SUSPECTS, HeldBy.READERS, HeldBy.OTHER_VERSION)
         self.ready.set()

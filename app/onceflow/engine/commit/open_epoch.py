@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 from onceflow.engine.clients.context import Context
 from onceflow.engine.clients.succession import Report
-from onceflow.engine.event_time.callbacks import Callbacks, GivenUp
+from onceflow.engine.event_time.callbacks import Callbacks
 from onceflow.engine.event_time.closing import close_due, is_wall_due
 from onceflow.engine.records.sender import Sender
+from onceflow.engine.stores.by_clock import Clock
 from onceflow.engine.stores.seal import Sealed, seal
 from onceflow.engine.stores.table_partition import keep_cells
 from onceflow.ids import Offset, Partition, Stamp
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.clients import Clients
     from onceflow.engine.commit.membership import Membership
     from onceflow.engine.delivery.participants import Participants
+    from onceflow.engine.event_time.punctuation import Punctuator
     from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
     from onceflow.engine.records.intake import Intake
     from onceflow.engine.tables.tasks import Tasks
@@ -31,7 +33,6 @@ class OpenEpoch:
     """Seals, applies or drops the effects of one worker's open epoch.
 
     Fields:
-        given_up: rows whose callbacks failed.
         parts: whatever else ends with the epoch, in this order.
         sealed: changes of the epoch from its seal until they are applied or dropped.
     """
@@ -43,7 +44,7 @@ class OpenEpoch:
     tasks: Tasks
     membership: Membership
     participants: Participants
-    given_up: GivenUp
+    punctuator: Punctuator
     parts: Sequence[EndsWithEpoch]
 
     def __post_init__(self) -> None:
@@ -56,6 +57,7 @@ class OpenEpoch:
         if self.membership.hooks.end_rebalance() or has_begun:
             self.context.show(WorkerState.RUNNING)
         self.tasks.clocks.opened()
+        self.punctuator.reset()
         self.membership.opened()
         self.inflow.opened()
 
@@ -67,6 +69,16 @@ class OpenEpoch:
             or self.tasks.clocks.is_due
             or is_wall_due(self.context.tables(), self.tasks.clocks.wall_ms())
             or any(s.is_dirty() for s in self.context.sources())
+        )
+
+    def has_due_work(self) -> bool:
+        """Return whether the last epoch left work that is due already: windows, timers or joins."""
+        context = self.context
+        expiring = [each for each in context.tables() if each.kind.clock is Clock.PARTITION]
+        return not context.stands_still and (
+            any(task.has_due_left for task in self.tasks.open.values())
+            or any(part.expiry.backlog for each in expiring for part in each.parts.values())
+            or any(join.is_busy() for join in context.table_joins)
         )
 
     def held_bytes(self) -> int:
@@ -110,7 +122,7 @@ class OpenEpoch:
 
         If not, it has to be repeated without callbacks that failed.
         """
-        callbacks = Callbacks(self.context, self.gate, self.tasks.open, self.given_up)
+        callbacks = Callbacks(self.context, self.gate, self.tasks.open, self.punctuator.given_up)
         await close_due(callbacks, self.tasks.clocks)
         return not callbacks.has_failed()
 
@@ -156,7 +168,7 @@ class OpenEpoch:
         # No limits: those of the aborted epoch would let replayed records through before the next
         # transaction has begun.
         self.gate.close(())
-        self.gate.stamp = stamp
+        self.gate.stamp, self.gate.rejected, self.gate.is_punctuating = stamp, None, False
         self.sealed = None
         for source in self.context.sources():
             source.drop()

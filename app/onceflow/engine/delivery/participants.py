@@ -18,7 +18,7 @@ from faust.types import AppT, TopicT
 
 from onceflow.decisions.branches import Participants as Configured
 from onceflow.decisions.crash_points import CrashPoint
-from onceflow.engine.records.held import refuse_held
+from onceflow.engine.records.effects import SINK_ROWS, admit_effect
 from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
 from onceflow.engine.records.reader import Batch, Blamed, HandedOut, Reader, Suspected
 from onceflow.errors import (
@@ -27,7 +27,6 @@ from onceflow.errors import (
     OutsideRecord,
     ParticipantUnavailable,
     SerializationError,
-    StaleAttempt,
 )
 from onceflow.ids import BranchId, Incarnation
 from onceflow.kafka.threads import CallThread
@@ -167,12 +166,7 @@ def record_of(reader: Reader, sink: str, gate: Gate) -> HandedOut:
             "event.ack(). Its epoch may be committed, so they were dropped. Yield them before the "
             "record is finished."
         )
-    refuse_held(held.record, f"yielded rows for {sink}")
-    if held.batch.stamp is not gate.stamp:
-        raise StaleAttempt(
-            f"The attempt that the rows for {sink} belong to was aborted; the record is replayed. "
-            "They are dropped; nothing to do."
-        )
+    admit_effect(gate, held.record, SINK_ROWS, sink)
     return held
 
 

@@ -19,6 +19,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, MutableMapping
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING
@@ -224,6 +225,8 @@ class TwoPhase:
                     break
             except RowsRefused as error:
                 refused = _refused_of(rows, error)
+                if not refused and (own := await self._rows_at_fault(seat, branch, rows)):
+                    raise _Refused([*left_out, (own, error)], error) from error
                 left_out += refused
                 has_time = time.monotonic() - started_s < REFUSED_S_MAX
                 if not (has_time and self._leave_out(seat.name, rows, refused)):
@@ -235,6 +238,28 @@ class TwoPhase:
         self.context.metrics.update(
             catalogue.BRANCH_PREPARE_DURATION, time.monotonic() - started_s, seat.name
         )
+
+    async def _rows_at_fault(
+        self, seat: Seat, branch: BranchId, rows: list[BufferedRows]
+    ) -> BufferedRows | None:
+        """Find the agent to blame if a sink rejects the rows that several made of one record.
+
+        The sink has named no row, so it is offered the rows of fewer and fewer agents. It may be
+        left with a prepared part of the epoch, which the abort rolls back.
+
+        Returns:
+            Rows of that agent; None if the rows come from one agent or from several records.
+        """
+        by_agent = {each.agent: each for each in rows}
+        if len(by_agent) < 2 or any(each.blamed != rows[0].blamed for each in rows):  # noqa: PLR2004
+            return None
+        while len(by_agent) > 1:
+            _, dropped = by_agent.popitem()
+            rest = [each.encoded for each in rows if each.agent in by_agent]
+            with suppress(RowsRefused):
+                await seat.call(seat.participant.prepare, branch, rest, bound_s=PREPARE_S_MAX)
+                return dropped
+        return by_agent.popitem()[1]
 
     def _leave_out(
         self,

@@ -127,7 +127,8 @@ class Callbacks:
         begun_s, is_bounded = time.monotonic(), context.is_bounded
         bound_s = CLOSING_S_MAX * (CLOSING_TIMES_BOUNDED if is_bounded else 1)
         self._until_s = begun_s + bound_s
-        self._enough_s = begun_s + bound_s * (1 if is_bounded else CLOSING_SHARE)
+        is_awaited = not is_bounded and any(each.batch or each.batches for each in gate.cursors)
+        self._enough_s = begun_s + bound_s * (CLOSING_SHARE if is_awaited else 1)
         self.called = 0
         closing = [each for each in context.tables() if each.closes_windows()]
         self._changed = sum(len(part.dirty) for each in closing for part in each.parts.values())
@@ -205,7 +206,7 @@ class Callbacks:
             await _within(self.context.settings.record_bound_s, running)
         except (Exception, SystemExit) as error:  # noqa: BLE001 - loop root: the app's own code
             failure = error
-        if self.gate.stamp is not self.stamp:
+        if self.gate.stamp is not self.stamp or self.gate.rejected is not None:
             raise StaleAttempt(
                 f"The attempt in which {table.callback} of {table.name} ran was aborted; it is "
                 "called again at the end of the next one. Nothing to do."

@@ -100,6 +100,8 @@ async def _close_expired(callbacks: Callbacks) -> list[_InOrder]:
         return found
     for table in callbacks.context.tables():
         for part in list(table.parts.values()) if table.kind.clock is Clock.PARTITION else ():
+            if part.newest_ms is None:
+                part.expiry.backlog = False  # An abort has emptied the table.
             if not part.is_dirty or part.newest_ms is None:
                 continue
             due = _InOrder([table.kind.due(table, part, part.newest_ms)])

@@ -141,16 +141,13 @@ class DueWindows(Due):
         return arguments
 
     def _found(self, store_key: bytes) -> CallbackArguments:
-        codec = self.part.codec
-        cell = self.part.by_store_key.get(store_key)
+        part = self.part
+        cell = part.by_store_key.get(store_key)
         if cell is None:
             row = self.stored[store_key]
-            key, value = codec.key_of(store_key, row), codec.decode_value(row)
-        else:
-            value = cell.value if cell.fresh else self.part.read(cell)
-            key = codec.key_of(store_key, cell.row or cell.mark)
-        text = codec.changelog_key(store_key)
-        return CallbackArguments(key, value, int(key[1][1] * 1000), text, codec.encode_value(value))
+            return window_arguments(part, store_key, row, part.codec.decode_value(row))
+        value = cell.value if cell.fresh else part.read(cell)
+        return window_arguments(part, store_key, cell.row or cell.mark, value)
 
     def look_again(self, clock_ms: int) -> None:
         """Add the windows that a callback wrote and that are due after this clock."""
@@ -169,3 +166,12 @@ class DueWindows(Due):
             part.expiry.stop_at(min(left))
         cells = part.by_store_key
         part.expired.keys = [k for k in self._gone if k not in cells or not cells[k].dirty]
+
+
+def window_arguments(
+    part: TablePartition, store_key: bytes, row: bytes, value: object
+) -> CallbackArguments:
+    """Return the arguments of ``on_window_close``; ``row`` may be only the note about the key."""
+    codec = part.codec
+    key, text = codec.key_of(store_key, row), codec.changelog_key(store_key)
+    return CallbackArguments(key, value, int(key[1][1] * 1000), text, codec.encode_value(value))

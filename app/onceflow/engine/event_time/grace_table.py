@@ -16,6 +16,7 @@ from onceflow.decisions.joins import JoinInterval
 from onceflow.decisions.versions import History
 from onceflow.engine.clients.context import context_of
 from onceflow.engine.event_time.windowed_table import CLOSING, WindowSet, WindowWrapper
+from onceflow.engine.records.effects import LATE_RECORD, admit_effect
 from onceflow.engine.records.event import RecordEvent, current_record, passed_on
 from onceflow.engine.records.reader import Batch
 from onceflow.engine.records.sender import sender_of
@@ -54,7 +55,7 @@ class GracePartition(TablePartition, is_undoable=True):
     Fields:
         late: the times before which writes are late at present.
         seen: the batch of the last write; its reader was checked.
-        set_aside: records that were set aside since the last `judge_by`.
+        set_aside: records that were set aside in this epoch.
     """
 
     __slots__ = ("late", "seen", "set_aside")
@@ -76,6 +77,9 @@ class GracePartition(TablePartition, is_undoable=True):
     def judge_by(self, clock_ms: int | None) -> None:
         """Treat records as late for windows that are closed at this clock."""
         self.late = self.grace.bounds(self.judging_ms(clock_ms))
+
+    def end(self) -> None:
+        """Forget the late records of the epoch."""
         self.set_aside.clear()
 
 
@@ -170,8 +174,8 @@ def set_aside(table: StoredTable, part: Any, event: RecordEvent, missed: list[Wi
     where = event.batch, event.index
     if where in part.set_aside:
         return
+    admit_effect(table.gate, event, LATE_RECORD, table.name)
     part.set_aside.add(where)
-    event.has_effects = True  # no savepoint takes this back
     context_of(table.app).count_late(table.name, 1)
     if table.late is not None:
         kept = passed_on(event)

@@ -67,7 +67,7 @@ class SessionPartition(TimedPartition):
         merge: makes one value of the values of two sessions.
         over_ms: sessions whose last record is at this time or earlier are over now.
         seen: the batch of the last write; its reader was checked.
-        set_aside: records that were set aside as late since `judge_by` was last called.
+        set_aside: records that were set aside as late in this epoch.
     """
 
     __slots__ = (
@@ -103,6 +103,9 @@ class SessionPartition(TimedPartition):
     def judge_by(self, clock_ms: int | None) -> None:
         super().judge_by(clock_ms)
         self.over_ms = self.windows.over_ms(self.judging_ms(clock_ms))
+
+    def end(self) -> None:
+        super().end()
         self.set_aside.clear()
 
     # -- the sessions of a key --

@@ -139,6 +139,7 @@ class SlidingPartition(GracePartition):
 
     def end(self) -> None:
         """Forget the blocks whose cells are forgotten."""
+        super().end()
         if not self.by_store_key:
             self.keys.clear()
 

@@ -148,11 +148,30 @@ class TaskClocks(EndsWithEpoch):
 
     def _bounded_ms(self, table: Any, task: Task, clock: TaskClock) -> int | None:
         """Return how far a table is by the clocks of its task, and by another version's."""
-        reached_ms, succession = clock.reached_ms(self.feeds(table, task)), self._context.succession
+        return self.bounded_ms(table, task, clock.reached_ms(self.feeds(table, task)))
+
+    def bounded_ms(self, table: Any, task: Task, reached_ms: int | None) -> int | None:
+        """Return the watermark of a table, limited by that of another version that is active."""
+        succession = self._context.succession
         if succession.role is ALONE:
             return reached_ms
         place = task.id.number, table.partition_count
         return succession.bounded_ms(table.name, place, windows_of(table), reached_ms)
+
+    def holding(self, task: Task, feeds: Feeds) -> set[Partition]:
+        """Return the partitions of these topics that were not idle when the epoch began."""
+        return task.clock.holding(feeds, self.process_ms(), self._patience)
+
+    def follows_records(self, at: Input) -> bool:
+        """Return whether the time of a partition is simply that of its newest record."""
+        topic, context = at.partition.topic, self._context
+        is_own = topic in self._graph.origins or topic in self._graph.find_causes()
+        return not (is_own or context.regrouping or context.stands_still)
+
+    def punctuated(self, table: Any, task: Task, watermark_ms: int) -> None:
+        """Commit at least this watermark with the epoch, because callbacks have run at it."""
+        feeds = self.feeds(table, task)
+        task.punctuated[feeds] = max(task.punctuated.get(feeds, watermark_ms), watermark_ms)
 
     def closed(self) -> dict[str, Closed]:
         """Return up to when this epoch closes the rows of each table."""
@@ -247,7 +266,7 @@ class TaskClocks(EndsWithEpoch):
                     after = replace(clock, reached=reached)
                 elif not self._context.stands_still:
                     after = clock.advanced(progress, now_ms, self._patience, feeds)
-                task.read = after
+                task.read = after = after.at_least(task.punctuated)
                 dues = None if self.closing is None else self.dues(task)
                 if self.closing is not None and dues is not None:
                     # No further than to the last stored row: later runs go on from there.
@@ -410,6 +429,7 @@ class TaskClocks(EndsWithEpoch):
         self._searched.clear()
         self._counted.clear()
         for task in self.tasks.values():
+            task.punctuated.clear()
             if task.pending is not None:
                 task.clock, task.pending = task.pending, None
         self._is_pending = self._is_due = False

@@ -87,7 +87,8 @@ class TimedPartition(TablePartition):
         alarms: what the epoch does to alarms, by store key: their value, or None to delete them.
         clock_ms: the clock by which writes are late at present; None if it is unknown.
         closing_ms: the clock up to which the epoch closes spans; None before it begins to.
-        changed: store keys of rows that were written since then, for `DueTimed`.
+        changed: store keys of rows that were written since `take_changed`; None while nobody
+            asks for them.
     """
 
     __slots__ = ("alarms", "changed", "clock_ms", "closing_ms")
@@ -107,7 +108,7 @@ class TimedPartition(TablePartition):
         self.alarms: dict[bytes, bytes | None] = {}
         self.clock_ms: int | None = None
         self.closing_ms: int | None = None
-        self.changed: list[bytes] = []
+        self.changed: list[bytes] | None = None
 
     # -- what the kinds differ in --
 
@@ -194,8 +195,22 @@ class TimedPartition(TablePartition):
             grown_bytes = size_bytes(timed.spans) - size_bytes(before.spans)
         self.changed_bytes += grown_bytes
         self.hold(cell, timed)
-        if self.closing_ms is not None:
+        if self.changed is not None:
             self.changed.append(cell.store_key)
+
+    def take_changed(self) -> Iterable[bytes]:
+        """Return the keys of the rows that were written since the last call, each once."""
+        changed = self.changed
+        if not changed:
+            return ()
+        self.changed = []
+        return dict.fromkeys(changed)
+
+    def take_first(self, cell: Cell) -> Span:
+        """Delete and return the earliest span of a row."""
+        spans = self.spans(cell)
+        self.keep(cell, spans[1:], grown_bytes=-len(spans[0].row or b""))
+        return spans[0]
 
     # -- reads of the table --
 
@@ -288,8 +303,7 @@ class TimedPartition(TablePartition):
     def end(self) -> None:
         """Forget what belongs to an epoch that ended."""
         self.alarms.clear()
-        self.changed.clear()
-        self.closing_ms = None
+        self.changed = self.closing_ms = None
 
 
 class DueTimed(Due):
@@ -300,7 +314,7 @@ class DueTimed(Due):
     def __init__(self, table: StoredTable, part: TimedPartition, clock_ms: int) -> None:
         self._rung: list[bytes] = []
         super().__init__(table, part, clock_ms)
-        part.closing_ms = clock_ms
+        part.closing_ms, part.changed = clock_ms, []
 
     def heard(self) -> Iterator[tuple[int, bytes]]:
         """Yield the alarms, and remember them: they ring again later if no span was due."""
@@ -327,24 +341,18 @@ class DueTimed(Due):
         """Delete a key's earliest due span; return it if the table has a callback."""
         part = self.part
         cell = part.cell_at(row_key)
-        spans = part.spans(cell)
-        span = spans[0]
-        part.keep(cell, spans[1:], grown_bytes=-len(span.row or b""))
+        span = part.take_first(cell)
         self.closed += 1
-        if len(spans) > 1:
-            self.entries.look_again(row_key)
         if not self.table.closes_windows():
+            self.look_again(self.clock_ms)  # as after a callback
             return None
         return part.arguments(part.codec.key_of(row_key, cell.mark), span)
 
     def look_again(self, clock_ms: int) -> None:
         """Put the keys that a callback changed back into the queue."""
         del clock_ms
-        if self.part.changed:
-            changed = dict.fromkeys(self.part.changed)
-            self.part.changed.clear()
-            for row_key in changed:
-                self.entries.look_again(row_key)
+        for row_key in self.part.take_changed():
+            self.entries.look_again(row_key)
 
     def fire_past_timers_at(self, clock_ms: int) -> None:
         self.part.closing_ms = min(clock_ms, self.clock_ms)

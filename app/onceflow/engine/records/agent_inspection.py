@@ -280,8 +280,7 @@ def connections_of(agent: Any, sources: Iterable[Any]) -> Connections:
     sends: list[str] = []
     tables: dict[int, Any] = {}
     for found in (*agent.mentioned.objects, *agent._sinks):  # noqa: SLF001 - Faust has no other way
-        # Agents name a windowed table by its wrapper.
-        table = found.table if isinstance(found, WindowWrapperT) else found
+        table = _unwrapped(found)
         if id(table) in known:
             tables[id(table)] = table
         elif isinstance(found, AgentT):
@@ -289,6 +288,17 @@ def connections_of(agent: Any, sources: Iterable[Any]) -> Connections:
         else:
             sends += [name for name in topic_names(found) if name not in reads]
     return Connections(tuple(reads), tuple(dict.fromkeys(sends)), tuple(tables.values()))
+
+
+def tables_in(mentioned: Mentioned, tables: Iterable[Any]) -> list[Any]:
+    """Return those of the ``tables`` that some code uses."""
+    used = {id(_unwrapped(found)) for found in mentioned.objects}
+    return [table for table in tables if id(table) in used]
+
+
+def _unwrapped(found: Any) -> Any:
+    """Return the table of a window wrapper, by which code names a windowed table."""
+    return found.table if isinstance(found, WindowWrapperT) else found
 
 
 def callback_sends(table: Any) -> tuple[str, ...]:

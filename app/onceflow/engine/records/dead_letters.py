@@ -13,7 +13,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import orjson
@@ -23,15 +25,8 @@ from onceflow.decisions.failures import Ending
 from onceflow.engine.clients.context import Context, wall_ms
 from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded, Inbox
 from onceflow.engine.records.reader import Blamed, Suspected
-from onceflow.errors import (
-    Fenced,
-    OnceflowError,
-    OutcomeUnknown,
-    SerializationError,
-    TransactionAborted,
-)
+from onceflow.errors import SerializationError
 from onceflow.ids import Partition
-from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.records import Headers, Run
 from onceflow.limits import DEAD_LETTER_HEADER_BYTES_MAX
 from onceflow.observe import catalogue
@@ -241,27 +236,19 @@ class DeadLetters(EndsWithEpoch):
                 log.warning(LogEvent.RECORD_SKIPPED, agent=agent, error=error.reason, **where)
             return
         if ending is Ending.STOP:
-            stopped = OnceflowError(
+            message = (
                 f"{agent or 'an agent'} failed or killed the process on {partition.topic}"
                 f"[{partition.number}] offset {offset} each time it was tried. Nothing of this "
                 "record was committed, and it comes first at the next start. Correct the agent or "
                 "the record, or choose another on_error."
             )
-            self.context.fail(stopped)
+            self.inbox.post(ev.RecordFailed(self.sender.gate.stamp, 0.0, message))
             return
         letter = Suspected(agent, self.sender.gate.stamp, Blamed.one(partition, offset))
-        try:
-            self._dead_letter(run, index, letter, (agent, *others), error)
-        except ProducerFull as full:
-            log.warning(LogEvent.EPOCH_ABORTED, error=str(full), **where)
-            self.inbox.post(
-                ev.SendFailed(self.inbox.machine.commit_epoch, ev.SendFailure.ABORTABLE)
-            )
-            return
-        except (Fenced, OutcomeUnknown, TransactionAborted) as lost:
-            # The epoch cannot commit, whatever the reason; the record ends in the replay.
-            self.inbox.refused(lost)
-            return
+        if not self._dead_letter(run, index, letter, (agent, *others), error):
+            return  # The attempt is aborted, and the record ends in the next one.
+        size_bytes = len(run.keys[index] or b"") + len(run.values[index] or b"")
+        self.sender.note_effect(self.context.dead_letter_topic, size_bytes)
         self.written.append((letter, error.reason))
         if _is_logged(self._ended, agent):
             log.error(LogEvent.RECORD_DEAD_LETTERED, agent=agent, error=error.reason, **where)
@@ -289,8 +276,8 @@ class DeadLetters(EndsWithEpoch):
 
     def _dead_letter(
         self, run: Run, index: int, letter: Suspected, agents: tuple[str, ...], error: ErrorText
-    ) -> None:
-        """Send the original bytes and the added headers in the transaction."""
+    ) -> bool:
+        """Send the original bytes with the added headers; return False if that is rejected."""
         readers = READERS, orjson.dumps([run.topic, *agents]).decode()
         who = [(TIMESTAMP, str(run.kafka_timestamps[index])), (AGENT, letter.agent), readers]
         headers = headers_of(run.partition, run.offsets[index], who, error.reason)
@@ -302,12 +289,9 @@ class DeadLetters(EndsWithEpoch):
         whole = cast("Any", [*(original or []), *headers, stack])
         fits = self.refused.takes_letter(topic, letter)
         delivered = self.refused.letter_reporter(topic, letter)
+        produce = partial(self.sender.produce, transaction, topic, on_delivery=delivered)
         if fits:
-            try:
-                self.sender.produce(transaction, topic, value, key, whole, delivered)
-            except SerializationError:
-                fits = False
-        if not fits:
-            # Too large with the added headers: the coordinates lead to the original.
-            self.sender.produce(transaction, topic, None, None, cast("Any", headers), delivered)
-        self.sender.note_effect(topic, len(key or b"") + len(value or b""))
+            with suppress(SerializationError):
+                return produce(value, key, whole)
+        # Too large with the added headers: the coordinates lead to the original.
+        return produce(None, None, headers)

@@ -18,7 +18,6 @@ from faust.events import USE_EXISTING_HEADERS, USE_EXISTING_KEY, USE_EXISTING_VA
 from faust.types import AppT, ChannelT, Message, RecordMetadata
 
 from onceflow.engine.records.caused_times import EVENT_TIME
-from onceflow.engine.records.gate import EpochFate
 from onceflow.engine.records.reader import Batch, Reader, Suspected, handed_out_with
 from onceflow.engine.records.subscription import Subscription, message_of
 from onceflow.engine.records.undo import Undo
@@ -37,8 +36,6 @@ _NOT_KEPT = ("Faust-Ag-ReplyTo", "Faust-Ag-CorrelationId", DELIVERY_HEADER, EVEN
 """Headers of a request to an agent, and of one record's time. Records derived from it do not get
 them."""
 
-_NO_GENERATION = -2
-
 FILTERED = object()
 """Stands for a value that a processor of its stream filtered out."""
 
@@ -48,7 +45,7 @@ class RecordEvent(Event):
 
     ``live`` is true until the agent asks for the next record: only until then can writes and sends
     be attributed to this one. If the record is given up before, it is None until then.
-    ``has_effects`` is set by the first send or write; see `is_untouched`, and `Undo`.
+    ``has_effects`` is set by `admit_effect`; see `is_untouched`, and `Undo`.
     """
 
     __slots__ = (
@@ -66,7 +63,7 @@ class RecordEvent(Event):
     channel: Subscription
     has_effects: bool | Undo
     index: int
-    live: bool | int | None
+    live: bool | None
 
     def __init__(self, channel: Subscription, batch: Batch, index: int, value: Any) -> None:
         # Made for every record, so all else is found by these.
@@ -295,36 +292,6 @@ def agent_begins() -> None:
     reference.task = asyncio.current_task()
     reference.reader = None
     current_event_ref.set(reference)
-
-
-class CarriedEvent(Event):
-    """A value on a channel in memory, with the fate of the record that put it there.
-
-    After an abort the replayed record puts the value there again. So this one is dropped, or, if an
-    agent has it already, the sends made for it.
-    """
-
-    def __init__(self, app: AppT, key: Any, value: Any, headers: Any, message: Message) -> None:
-        self.fate: EpochFate | None = None
-        super().__init__(app, key, value, headers, message)
-        reference = current_event_ref.get(None)
-        event = reference() if reference is not None else None
-        if type(event) is RecordEvent:
-            event.has_effects = True
-            self.fate = event.channel.cursor.gate.fate
-        elif type(event) is CarriedEvent:
-            self.fate = event.fate
-
-    @property
-    def message(self) -> Message:
-        """Return Faust's message, with an invalid generation if the value must be skipped."""
-        if self.fate is not None and self.fate.is_aborted:
-            self._message.generation_id = _NO_GENERATION
-        return self._message
-
-    @message.setter
-    def message(self, message: Message) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
-        self._message = message
 
 
 def await_acknowledgement(event: RecordEvent) -> None:

@@ -281,16 +281,14 @@ class Failures(EndsWithEpoch):
                 undo.roll_back()
             undo.keep()
 
-    def _try_again(
-        self, fault: Fault, record: RecordEvent, kind: FailureKind | None = None
-    ) -> None:
+    def _try_again(self, fault: Fault, record: RecordEvent) -> None:
         """Let a record without effects wait for its next attempt, while all others go on."""
         agent, partition = fault.suspected.agent, record.batch.partition
         at = self.isolation.inputs[partition]
         failed, at.fails_since_ms = at.failed, at.fails_since_ms or wall_ms()
         tried = failed[record.offset, agent] = failed.get((record.offset, agent), 0) + 1
         verdict = cast(
-            "EndNow | Replay", self.untouched_failed(fault.suspected, fault.error, kind, tried)
+            "EndNow | Replay", self.untouched_failed(fault.suspected, fault.error, None, tried)
         )
         if isinstance(verdict, EndNow):
             del failed[record.offset, agent]
@@ -320,6 +318,9 @@ class Failures(EndsWithEpoch):
         """
         last = reader.last()
         if last is None or last.batch.stamp is not self.gate.stamp:
+            return
+        if self.gate.rejected is error:
+            self.inbox.refused(error)
             return
         present = StaleAttempt(
             f"{reader.agent} was refused as work of an aborted attempt, but the record that it "
@@ -576,19 +577,11 @@ class Failures(EndsWithEpoch):
             if before is None or before.held != held:
                 seen[id(reader)] = _Watched(held, now_s)
             elif now_s - before.since_s > bound_s:
-                self._took_too_long(reader, held)
+                # Always an abort: it is the only way to stop an actor that is still running.
+                self._blame(reader, self._too_slow(), FailureKind.TOO_SLOW)
             else:
                 seen[id(reader)] = before
         self.watched = seen
-
-    def _took_too_long(self, reader: Reader, held: HandedOut) -> None:
-        """Blame the record that a reader has in hand; the others go on if it had no effects."""
-        error = self._too_slow()
-        fault = Fault(Suspected(reader.agent, held.batch.stamp, held.blamed), held.record, error)
-        if self.here.can_go_on(reader, held.record, held.blamed) and self.here.can_wait(fault):
-            self._try_again(fault, held.record, FailureKind.TOO_SLOW)
-        else:
-            self._blame(reader, error, FailureKind.TOO_SLOW)
 
     def aborted(self, ended: EpochEnded) -> None:
         """Count the abort."""

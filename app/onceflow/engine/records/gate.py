@@ -12,6 +12,10 @@ partition 1, of which another reader has read more. If it did not put the first 
 Positions count, and not Faust's acknowledgement of single messages: that costs time per record, and
 has committed past records that were still in progress (faust-streaming #606).
 
+An epoch always waits for the records in flight, however long an agent awaits. So no record is being
+processed while callbacks run or a transaction commits (INV-EPOCH-9), and no record spans two
+transactions.
+
 The hot path costs one attribute read per record (``gate.closed``). Runs on the event loop only. It
 must not know Kafka, tables or transactions.
 """
@@ -26,7 +30,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from onceflow.engine.records.reader import HELD, Batch, Blamed, Reader, Suspected
+from onceflow.engine.records.reader import Batch, Blamed, Reader, Suspected
 from onceflow.errors import invariant
 from onceflow.ids import Partition, Stamp
 
@@ -122,11 +126,8 @@ class Cursor:
             another reader goes first. Here they are only read as far as a closing gate asks for.
         first_until_s: until when it reads before the other readers of a partition: while its
             records fail, or take long. So a record that fails has had no effects anywhere.
-        replayed_s: when an epoch was last replayed so that it goes first.
         followers: the readers that wait until this one has read what it has of a partition; see
             `lockstep.order`.
-        held: the record in hand without which the epoch is committed; see `held`.
-        is_slow: whether the last epoch to end waited for its record in hand. The next do not.
     """
 
     gate: Gate
@@ -147,10 +148,7 @@ class Cursor:
     has_rested: bool = False
     resting: set[Partition] = field(default_factory=set[Partition])
     first_until_s: float = 0.0
-    replayed_s: float = float("-inf")
     followers: dict[Partition, list[Cursor]] = field(default_factory=dict[Any, Any])
-    held: Any = None
-    is_slow: bool = False
 
     def push(self, batch: Batch) -> None:
         """Append a batch and wake one reader."""
@@ -301,8 +299,6 @@ class Cursor:
 
     def _begun_at(self, partition: Partition) -> int | None:
         """Return the first unread offset of batches that were begun; None if there are none."""
-        if self.held is not None and self.held.batch.partition == partition:
-            return self.held.offset
         held = [h.offset for h in self.collected if h.partition == partition]
         if held:
             return min(held)
@@ -342,8 +338,6 @@ class Cursor:
         self.leave(frozenset(self.done) | begun)
         self.unacknowledged.clear()
         self.resting.clear()
-        if self.held is not None:
-            self.held.live, self.held = True, None
         self.in_progress = 0
 
     def leave(self, partitions: frozenset[Partition]) -> None:
@@ -390,14 +384,16 @@ class Gate:
         given_up: called with a record's batch when an agent that gave it up comes to it.
         left: per partition how far subscriptions that ended during this epoch have read.
         left_out: records that were given up, or are tried again: the epoch has no rows of them.
-        is_torn: whether something was to be sent or written for a record while it was `held`, so
-            that its attempt has to be repeated.
+        is_committing: true from the request to commit until the next epoch opens.
+        is_punctuating: whether callbacks are running between two records; see `punctuation`.
         limits: while closed, per partition the position that every reader has to reach. Partitions
             of which nothing was read have none.
         opened: set while the gate is open.
         partitions: those of this worker when the gate was closed.
         progress: set when a reader has nothing to read, or came closer to the limits.
         stamp: the present (assignment, attempt); a batch with another one is dropped.
+        rejected: why an effect of the present attempt was rejected, if one was. Such an attempt is
+            never committed (INV-EPOCH-8).
         rested: called with a cursor whose reader has nothing left to read.
         strayed: called with the batch of a record that belongs to another partition, by each of its
             readers.
@@ -412,7 +408,8 @@ class Gate:
         self.asked: dict[str, int] = {}
         self.left: dict[Partition, int] = {}
         self.left_out: set[Any] = set()
-        self.is_torn = False
+        self.is_committing = False
+        self.is_punctuating = False
         self.limits: dict[Partition, int] = {}
         self.partitions: Collection[Partition] = ()
         self.targets: dict[Partition, int] = {}
@@ -421,6 +418,7 @@ class Gate:
         self.fate = EpochFate()
         self.finished: Callable[[Batch], None] = _ignore
         self.given_up: Callable[[Batch, str], None] = _ignore
+        self.rejected: BaseException | None = None
         self.rested: Callable[[Cursor], None] = _nothing
         self.strayed: Callable[[Batch], None] = _ignore
         self.undo: Undo | None = None
@@ -460,7 +458,6 @@ class Gate:
             if partition in partitions:
                 limit(self, partition)
         for cursor in self.cursors:
-            cursor.is_slow = cursor.is_slow and cursor.in_progress > 0
             if cursor.collected or cursor.resting:
                 # A `take()` that holds records must notice that the gate closes, and so must who
                 # has to follow another reader.
@@ -504,7 +501,7 @@ class Gate:
 
     def open(self) -> None:
         """Let all readers go on."""
-        self._let_go()
+        self.is_committing = False
         self.limits = {}
         self.left = {}
         self.closed = False
@@ -512,14 +509,6 @@ class Gate:
         for cursor in self.cursors:
             cursor.has_rested = False
             cursor.set_aside(None)
-
-    def _let_go(self) -> None:
-        """Give agents their records back that were held."""
-        for cursor in self.cursors:
-            if cursor.held is not None:
-                if cursor.held.live is HELD:
-                    cursor.held.live = True
-                cursor.held = None
 
     def rests(self, cursor: Cursor) -> None:
         """Record that a reader has nothing left to read."""
@@ -534,8 +523,10 @@ class Gate:
 
     def is_drained(self) -> bool:
         """Return whether no record is in progress and all readers have reached the limits."""
+        if self.is_punctuating:
+            return False
         for cursor in self.cursors:
-            if cursor.in_progress > (cursor.held is not None):
+            if cursor.in_progress:
                 return False
             if any(cursor.is_behind(partition, limit) for partition, limit in self.limits.items()):
                 return False
@@ -630,8 +621,6 @@ def restamp(gate: Gate, stamp: Stamp) -> None:
     """Move unfinished and waiting batches to the attempt ``stamp``."""
     if stamp == gate.stamp:
         return
-    # The agents of held records know their old attempt only.
-    gate.is_torn = gate.is_torn or any(cursor.held for cursor in gate.cursors)
     gate.stamp = stamp
     for cursor in gate.cursors:
         held = [batch for each in cursor.collected for batch, _ in each.records]

@@ -7,6 +7,7 @@ code names, which is enough to show it, and what it may reach, which must not mi
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -90,6 +91,16 @@ class Graph:
         outputs = source.outputs if source in self._context.aggregates else {}
         sent_to = [name for each in outputs.values() for name in topic_names(each.topic)]
         return {str(source.changelog_topic_name), *sent_to}
+
+    def shared_tables(self) -> frozenset[str]:
+        """Return the names of the tables that two agents of the same topic use."""
+        users = Counter(
+            (str(table.name), topic)
+            for connections in map(self.connections, self._agents.values())
+            for table in connections.tables
+            for topic in connections.reads
+        )
+        return frozenset([name for (name, _), count in users.items() if count > 1])
 
     def sources_of_tables(self) -> dict[str, set[str]]:
         """Return per table or aggregate the topics of the agents that use it.

@@ -5,7 +5,7 @@ thousands of records ahead, the closing gate would wait for the slow one. So run
 pieces that the slowest reader reads in about a second, and the next piece is handed out when every
 reader has read the one before. `Intake` has the queues of what waits for that.
 
-A reader whose records fail, or take long, reads a piece before the others get it. So these have had
+A reader whose records fail reads a piece before the others get it. So these have had
 no effects of a record that fails, and the epoch can end without it.
 """
 
@@ -30,20 +30,8 @@ _FIRST_S: Final = 60.0
 
 
 def go_first(reader: Cursor) -> None:
-    """Let a reader go first for a while: one of its records has failed, or held up an epoch."""
+    """Let a reader go first for a while: one of its records has failed."""
     reader.first_until_s = max(reader.first_until_s, time.monotonic() + _FIRST_S)
-
-
-def goes_first_again(reader: Cursor) -> bool:
-    """Let a reader go first in a replay; return False if there was one for it a moment ago.
-
-    It goes before those that `go_first` names meanwhile: these may only have been asked to wait.
-    """
-    last_s, now_s = reader.replayed_s, time.monotonic()
-    if now_s - last_s < _FIRST_S:
-        return False
-    reader.replayed_s, reader.first_until_s = now_s, now_s + 2 * _FIRST_S
-    return True
 
 
 def order(partition: Partition, readers: Iterable[Cursor]) -> None:

@@ -99,13 +99,13 @@ class EventTimes:
     epoch. An epoch may end in the middle of a run, so the offsets are kept beside the times.
     """
 
-    __slots__ = ("_runs",)
+    __slots__ = ("runs",)
 
     def __init__(self) -> None:
-        self._runs: list[tuple[list[int], list[int]]] = []
+        self.runs: list[tuple[list[int], list[int]]] = []
 
     def handed_out(self, run: Run) -> None:
-        self._runs.append((run.offsets, moving_times(run)))
+        self.runs.append((run.offsets, moving_times(run)))
 
     def take(self, position: int, bound_ms: int) -> Latest:
         """Remove the records below an offset; return how far they move the clock.
@@ -115,13 +115,13 @@ class EventTimes:
             bound_ms: a record with a later time moves no clock.
         """
         latest_ms, ahead, first_ms = None, 0, None
-        runs, self._runs = self._runs, []
+        runs, self.runs = self.runs, []
         for offsets, times_ms in runs:
             count = bisect_left(offsets, position)
             if not count:
-                self._runs.append((offsets, times_ms))
+                self.runs.append((offsets, times_ms))
             elif count < len(offsets):
-                self._runs.append((offsets[count:], times_ms[count:]))
+                self.runs.append((offsets[count:], times_ms[count:]))
             if count:
                 found = latest_of(times_ms[:count], bound_ms)
                 ahead += found.ahead
@@ -132,7 +132,33 @@ class EventTimes:
 
     def drop(self) -> None:
         """Forget the records of an aborted attempt, because they are processed again."""
-        self._runs.clear()
+        self.runs.clear()
+
+
+class LatestTime:
+    """The largest event time below a position that moves forward through one epoch."""
+
+    __slots__ = ("_bound_ms", "_index", "_run", "_runs")
+
+    def __init__(self, times: EventTimes, bound_ms: int) -> None:
+        """Begin at the first record of the epoch; times beyond ``bound_ms`` do not count."""
+        self._runs, self._bound_ms = times.runs, bound_ms
+        self._run = self._index = 0
+
+    def advance(self, position: int, latest_ms: int) -> int:
+        """Return ``latest_ms``, raised by the records between the last position and this one."""
+        runs, index = self._runs, self._index
+        while self._run < len(runs):
+            offsets, times_ms = runs[self._run]
+            while index < len(offsets) and offsets[index] < position:
+                if latest_ms < times_ms[index] <= self._bound_ms:
+                    latest_ms = times_ms[index]
+                index += 1
+            if index < len(offsets):
+                break
+            self._run, index = self._run + 1, 0
+        self._index = index
+        return latest_ms
 
 
 def moving_times(run: Run) -> list[int]:

@@ -9,13 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from onceflow.ids import Partition, Stamp
 from onceflow.kafka.records import Run
-
-HELD: Final = 0
-"""`RecordEvent.live` of a record that is on its way into the next epoch; see `held`."""
 
 
 class Batch:

@@ -25,9 +25,10 @@ from faust.types import TP, AppT, FutureMessage
 from faust.types.tuples import RecordMetadata
 
 from onceflow.engine.records.caused_times import CausedTimes, header_of
+from onceflow.engine.records.channel_event import CarriedEvent
+from onceflow.engine.records.effects import SEND, admit_effect, fail_attempt, reject_untimely
 from onceflow.engine.records.event import (
     AgentRef,
-    CarriedEvent,
     RecordEvent,
     RecordRef,
     current_record,
@@ -35,7 +36,6 @@ from onceflow.engine.records.event import (
     refuse_ahead,
 )
 from onceflow.engine.records.gate import EpochFate, Gate
-from onceflow.engine.records.held import refuse_held
 from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
 from onceflow.engine.records.pending_sends import Accepted, AcceptedByTopic, Pace, PendingSend
 from onceflow.engine.records.undo import Savepoint
@@ -60,6 +60,9 @@ if TYPE_CHECKING:
 
 _NAME: Final = re.compile(r"(?!\.{1,2}$)[A-Za-z0-9._-]{1,249}")
 """The names that Kafka accepts for topics."""
+
+_TRANSACTION_ERRORS: Final = (ProducerFull, TransactionAborted, Fenced, OutcomeUnknown)
+"""Reasons to reject a send that lie with the transaction, and not with the record."""
 
 
 class Sender(EndsWithEpoch):
@@ -147,16 +150,16 @@ class Sender(EndsWithEpoch):
             self._check_agent(reference, topic)
             fate = event.fate if isinstance(event, CarriedEvent) else None
             return self._send_later(topic, key, value, partition, timestamp_ms, headers, fate)
-        transaction = self.transaction
-        if transaction is None or not event.live or event.batch.stamp is not self.gate.stamp:
-            raise self._too_late(event, topic)
-        undo = self.gate.undo
-        event.has_effects = undo is None or undo.before(event, transaction, _savepoint_of)
+        transaction = self._admit(event, topic, _savepoint_of)
         try:
-            transaction.produce(topic, value, key, partition, timestamp_ms, headers)
-        except ProducerFull:
-            self._make_room(transaction)
-            transaction.produce(topic, value, key, partition, timestamp_ms, headers)
+            try:
+                transaction.produce(topic, value, key, partition, timestamp_ms, headers)
+            except ProducerFull:
+                self._make_room(transaction)
+                transaction.produce(topic, value, key, partition, timestamp_ms, headers)
+        except _TRANSACTION_ERRORS as error:
+            fail_attempt(self.gate, error)
+            raise
         self.sent += 1
         self.sent_bytes += (len(value) if value else 0) + (len(key) if key else 0)
         self.produced[topic] = self.produced.get(topic, 0) + 1
@@ -214,15 +217,17 @@ class Sender(EndsWithEpoch):
         known_ms = [at_ms for at_ms in timestamps_ms or () if at_ms >= 0]
         for at_ms in (min(known_ms), max(known_ms)) if known_ms else ():
             self._timestamp_ms(topic, at_ms / 1000)
-        record, transaction = cast("RecordEvent", current_record()), self.transaction
+        record = cast("RecordEvent", current_record())
         if timestamps_ms is None and topic in self.caused.topics:
             timestamps_ms = [record.batch.run.timestamps[record.index]] * len(values)
-        if transaction is None or not record.live or record.batch.stamp is not self.gate.stamp:
-            raise self._too_late(record, topic)
-        record.has_effects = True
+        transaction = self._admit(record, topic, None)
         # Counted first: even after an error the epoch may contain some of them.
         self.sent += len(values)
-        done = transaction.produce_many(topic, partition, keys, values, timestamps_ms)
+        try:
+            done = transaction.produce_many(topic, partition, keys, values, timestamps_ms)
+        except _TRANSACTION_ERRORS as error:
+            fail_attempt(self.gate, error)
+            raise
         if done < len(values):
             self._make_room(transaction)
         self.sent_bytes += sum(map(len, filter(None, values[:done])))
@@ -258,14 +263,20 @@ class Sender(EndsWithEpoch):
         finally:
             self._delivery.reset(token)
 
-    def _too_late(self, event: RecordEvent, topic: str) -> OnceflowError:
-        if not event.live:
-            refuse_held(event, f"sent to {topic}")
-            return _finished(topic)
-        return StaleAttempt(
-            f"The attempt that the send to {topic} belongs to was aborted, or no epoch is open. "
-            "The record is replayed, and the send is dropped; nothing to do."
-        )
+    def _admit(
+        self, record: RecordEvent, topic: str, savepoint_of: Callable[[Any], Savepoint] | None
+    ) -> TransactionalProducer:
+        """Admit a send of a record, and return the transaction that takes it."""
+        transaction = self.transaction
+        if transaction is None:
+            admit_effect(self.gate, record, SEND, topic)
+            raise reject_untimely(self.gate, f"{SEND} {topic}")
+        try:
+            admit_effect(self.gate, record, SEND, topic, transaction, savepoint_of)
+        except _TRANSACTION_ERRORS as error:  # a savepoint flushes the producer's buffer
+            fail_attempt(self.gate, error)
+            raise
+        return transaction
 
     def _check_agent(self, reference: ref[Any] | None, topic: str) -> None:
         """Refuse sends of an agent, or of a task that it started, that belong to no known record.
@@ -460,20 +471,29 @@ class Sender(EndsWithEpoch):
         headers: Any,
         on_delivery: Callable[[Any, object], None] | None = None,
         at: tuple[int | None, int | None] = (None, None),
-    ) -> None:
-        """Add a record of the engine's own to the epoch; blocks until the queue has room.
+    ) -> bool:
+        """Add a record that the engine sends on behalf of an input record, such as a dead letter.
 
         ``at`` is its partition, by default that of its key, and its time, by default the present.
+        Blocks for up to five seconds until the producer's queue has room.
+
+        Returns:
+            Whether the transaction took the record. If not, the attempt will be aborted.
 
         Raises:
-            SerializationError: it is too large.
-            ProducerFull: there was no room within five seconds.
+            SerializationError: the record is too large.
         """
         try:
-            transaction.produce(topic, value, key, *at, headers, on_delivery)
-        except ProducerFull:
-            self._make_room(transaction)
-            transaction.produce(topic, value, key, *at, headers, on_delivery)
+            admit_effect(self.gate, None, SEND, topic)
+            try:
+                transaction.produce(topic, value, key, *at, headers, on_delivery)
+            except ProducerFull:
+                self._make_room(transaction)
+                transaction.produce(topic, value, key, *at, headers, on_delivery)
+        except (StaleAttempt, *_TRANSACTION_ERRORS) as error:
+            fail_attempt(self.gate, error)
+            return False
+        return True
 
     def is_entry_refused(self, *, is_alone: bool) -> bool:
         """Return whether a broker refused a pending send of the present attempt.

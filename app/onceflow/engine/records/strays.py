@@ -14,13 +14,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from onceflow.decisions import epoch_events as ev
 from onceflow.decisions.rescale import Grown
 from onceflow.engine.clients.context import Context
 from onceflow.engine.records.dead_letters import addressed, for_some, is_for_another
 from onceflow.engine.records.run_parts import part_of
-from onceflow.errors import Fenced, OutcomeUnknown, TransactionAborted
-from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.records import Run
 from onceflow.observe.events import LogEvent
@@ -100,17 +97,8 @@ class Strays:
         headers = [] if run.headers is None else run.headers[0] or []
         headers = addressed(self._app_id, run.topic, headers)
         transaction, at = self.letters.clients.transaction, (number, run.kafka_timestamps[0])
-        try:
-            sender.produce(transaction, run.topic, value, key, headers, at=at)
-        except ProducerFull as full:
-            commit_epoch = self.inbox.machine.commit_epoch
-            log.warning(LogEvent.EPOCH_ABORTED, commit_epoch=commit_epoch, error=str(full))
-            self.inbox.post(ev.SendFailed(commit_epoch, ev.SendFailure.ABORTABLE))
-            return
-        except (Fenced, OutcomeUnknown, TransactionAborted) as lost:
-            # The epoch cannot commit, whatever the reason; the replay passes the record on.
-            self.inbox.refused(lost)
-            return
+        if not sender.produce(transaction, run.topic, value, key, headers, at=at):
+            return  # The attempt is aborted, and the next one passes the record on.
         sender.note_effect(run.topic, len(key or b"") + len(value or b""))
         if not self._is_told:
             self._is_told = True

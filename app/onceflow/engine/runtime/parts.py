@@ -28,7 +28,7 @@ from onceflow.engine.delivery.ledger import Ledger
 from onceflow.engine.delivery.outbox_sinks import OutboxSinks
 from onceflow.engine.delivery.participants import Participants
 from onceflow.engine.delivery.two_phase import TwoPhase
-from onceflow.engine.event_time.callbacks import GivenUp
+from onceflow.engine.event_time.punctuation import Punctuator
 from onceflow.engine.records.ahead import Calls
 from onceflow.engine.records.dead_letters import DeadLetters
 from onceflow.engine.records.failures import Failures, options_of
@@ -115,6 +115,9 @@ class Parts(Context):
         self.tasks = Tasks(
             self, self.graph, self.clients, self.stores, self.replicas, self.inflow.progress
         )
+        self.punctuator = Punctuator(
+            self, self.gate, self.graph, self.tasks.clocks, self.inflow.cursors
+        )
         self.membership = Membership(
             self, self.clients, self.inbox, self.inflow, self.failures, self.tasks
         )
@@ -131,7 +134,7 @@ class Parts(Context):
 
         ``others`` end with each epoch as well, after the parts that are known here.
         """
-        tasks, given_up = self.tasks, GivenUp()
+        tasks, given_up = self.tasks, self.punctuator.given_up
         ending = (
             self.moments,  # before the clocks forget how far they were
             *(tasks.clocks, tasks.earlier, given_up, self.participants.rows, self.sender),
@@ -140,7 +143,7 @@ class Parts(Context):
         )
         work = OpenEpoch(
             *(self, self.clients, self.sender, self.inflow, tasks, self.membership),
-            *(self.participants, given_up, ending),
+            *(self.participants, self.punctuator, ending),
         )
         transactions = TransactionJobs(
             *(self, self.clients, self.inbox, self.membership, self.positions, self.moments),

@@ -16,6 +16,7 @@ from faust.types import AppT
 from onceflow.columns.arrow import load_if_imported
 from onceflow.decisions.rescale import Stage
 from onceflow.engine.clients.topics import DEAD_LETTERS
+from onceflow.engine.event_time.punctuation import Punctuator
 from onceflow.engine.records.agent_inspection import topic_names
 from onceflow.engine.records.failures import options_of
 from onceflow.engine.records.input import HeldBy
@@ -60,6 +61,12 @@ _MEASURED_S = 1.0
 
 _UNREAD_S = 60.0
 """How often it is measured unread. Should the event loop get stuck, that is what can be shown."""
+
+
+def punctuator_of(app: AppT) -> Punctuator | None:
+    """Return what a reader has to ask before each record; None if the app has no need of it."""
+    punctuator = runtime_of(app).punctuator
+    return punctuator if punctuator.is_needed else None
 
 
 def runtime_of(app: AppT) -> Runtime:

@@ -26,6 +26,7 @@ from mode.utils.times import want_seconds
 from onceflow.engine.clients.context import Context, context_of
 from onceflow.engine.records.agent_inspection import Mentioned, mentioned_by
 from onceflow.engine.records.codecs import Codecs
+from onceflow.engine.records.effects import TABLE_WRITE, admit_effect
 from onceflow.engine.records.event import (
     RecordEvent,
     present_ref,
@@ -33,7 +34,6 @@ from onceflow.engine.records.event import (
     refuse_reading_ahead,
 )
 from onceflow.engine.records.gate import Gate, gate_of
-from onceflow.engine.records.held import refuse_held
 from onceflow.engine.records.json_codec import is_json
 from onceflow.engine.records.schema_codec import naming_codec
 from onceflow.engine.records.sender import sender_of
@@ -49,7 +49,7 @@ from onceflow.engine.stores.stored_kind import has_other_kind
 from onceflow.engine.stores.stores import stores_of
 from onceflow.engine.stores.table_codec import PlainCodec
 from onceflow.engine.stores.table_partition import ABSENT, TablePartition, savepoint_of
-from onceflow.errors import ConfigError, OutsideRecord, StaleAttempt, TopologyError
+from onceflow.errors import ConfigError, OutsideRecord, TopologyError
 from onceflow.state.keys import BOUNDS_BYTES
 from onceflow.state.restore import KeyLayout
 
@@ -446,28 +446,18 @@ class StoredTable(TableMapping):
                 "of a record, so nothing was written. Send a record to a topic from here "
                 "(timer, task or web view) and write the table in the agent that reads it."
             )
-        if not record.live:
-            refuse_held(record, f"wrote table {self.name}")
+        batch, gate = record.batch, self.gate
+        if batch.stamp is not gate.stamp and record.app is not self.app:
             raise OutsideRecord(
-                f"Table {self.name} was written for a record that is finished already, such as "
-                "from a task started by the agent. Its epoch may be committed, so nothing was "
-                "written. Await the work inside the agent before it takes the next record."
+                f"Table {self.name} is one of {self.app.conf.id}, and was written for a record "
+                f"of {record.app.conf.id}, whose epochs do not have it. Nothing was written. "
+                "Send a record to a topic of the table's app, and write it in an agent there."
             )
-        if record.batch.stamp is not self.gate.stamp:
-            if record.app is not self.app:
-                raise OutsideRecord(
-                    f"Table {self.name} is one of {self.app.conf.id}, and was written for a record "
-                    f"of {record.app.conf.id}, whose epochs do not have it. Nothing was written. "
-                    "Send a record to a topic of the table's app, and write it in an agent there."
-                )
-            raise StaleAttempt(
-                f"Table {self.name}: the attempt that this write belongs to was aborted; the "
-                "record is replayed. The write is dropped; nothing to do."
-            )
-        if record.batch.partition.topic not in self._verified:
+        if batch.partition.topic not in self._verified and batch.stamp is gate.stamp:
             self._verify(record)
-        part, undo = self.parts[record.batch.number], self.gate.undo
-        record.has_effects = undo is None or undo.before(record, part, savepoint_of)
+        # The partition is missing only if it was revoked, and then the write is rejected.
+        part = cast("TablePartition", self.parts.get(batch.number))
+        admit_effect(gate, record, TABLE_WRITE, self.name, part, savepoint_of)
         return part
 
     def _verify(self, record: RecordEvent) -> None:
@@ -542,13 +532,13 @@ class StoredTable(TableMapping):
         # As above: `part_for_write` finds nothing wrong, and the row was used before.
         reference = present_ref(None)
         record: Any = reference() if reference is not None else None
-        if record.__class__ is RecordEvent and key.__class__ is str and record.live:
+        if record.__class__ is RecordEvent and key.__class__ is str:
             batch, gate = record.batch, self.gate
             if batch.stamp is gate.stamp and batch.partition.topic in self._verified:
                 part = self.parts[batch.number]
                 cell = part.cells.get(key) if part.__class__ is TablePartition else None
-                if cell is not None and gate.undo is None:
-                    record.has_effects = True
+                if cell is not None:
+                    admit_effect(gate, record, TABLE_WRITE, self.name, part, savepoint_of)
                     part.write(cell, value)
                     return
         super().__setitem__(key, value)

@@ -25,6 +25,7 @@ class Task:
         applied_s: when its store got changes last, on the monotonic clock.
         clock: its event time as of the last epoch that ended.
         pending: the same as of the epoch that is being decided; None at other times.
+        punctuated: the watermarks at which callbacks ran between the records of the open epoch.
         noted: how far its tables are by the last notes about the past, see `commit.moments`.
         read: ``pending`` by the records alone, at the end of a bounded run.
         has_due_left: whether the last epoch left windows that are due to the next one.
@@ -37,6 +38,7 @@ class Task:
     applied_s: float = 0.0
     clock: TaskClock = field(default_factory=TaskClock)
     pending: TaskClock | None = None
+    punctuated: dict[frozenset[str], int] = field(default_factory=dict["frozenset[str]", "int"])
     noted: Mapping[frozenset[str], int] = field(default_factory=dict["frozenset[str]", "int"])
     read: TaskClock = field(default_factory=TaskClock)
     has_due_left: bool = False

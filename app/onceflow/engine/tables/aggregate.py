@@ -27,9 +27,9 @@ from onceflow.columns.spec import (
 )
 from onceflow.decisions.sessions import SessionWindows
 from onceflow.engine.clients.context import context_of
+from onceflow.engine.records.effects import AGGREGATE_UPDATE, admit_effect
 from onceflow.engine.records.event import current_record, kept
 from onceflow.engine.records.gate import gate_of
-from onceflow.engine.records.held import refuse_held
 from onceflow.engine.records.sender import sender_of
 from onceflow.engine.stores.lookups import Lookups
 from onceflow.engine.stores.seal import SealedRows, produce_all
@@ -41,7 +41,6 @@ from onceflow.errors import (
     OutsideRecord,
     ProcessingError,
     SerializationError,
-    StaleAttempt,
     TopologyError,
 )
 from onceflow.ids import TaskId
@@ -191,16 +190,14 @@ class WindowedAggregate(Lookups):
             DeserializationError: names the record at fault; do not catch it in the agent.
         """
         record = current_record()
-        if record is None or not record.live:
-            if record is not None:
-                refuse_held(record, f"updated aggregate {self.name}")
+        if record is None:
             raise OutsideRecord(
                 f"Aggregate {self.name} was updated outside of a batch. An update belongs to the "
                 "epoch of its records, so nothing was counted. Call update(batch) inside the "
                 "agent's loop over stream.batches()."
             )
-        if record.batch.stamp is not gate_of(self.app).stamp:
-            raise StaleAttempt(f"Aggregate {self.name}: the attempt was aborted; dropped.")
+        was_untouched = record.is_untouched
+        admit_effect(gate_of(self.app), record, AGGREGATE_UPDATE, self.name)
         topic_count = context_of(self.app).partition_counts[batch.topic]
         if topic_count != self.partition_count:
             raise TopologyError(
@@ -212,11 +209,10 @@ class WindowedAggregate(Lookups):
         if self.follows_clock:
             check_joined(context_of(self.app), self.name, batch.topic)
         part = self.parts[batch.partition]
-        is_untouched, record.has_effects = record.is_untouched, True
         try:
             late = part.update(batch)
         except ColumnDecodeError:  # before anything of the batch was taken
-            record.has_effects = not is_untouched
+            record.has_effects = not was_untouched
             raise
         self._touched.add(batch.partition)
         if late:

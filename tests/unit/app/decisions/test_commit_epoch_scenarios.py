@@ -403,7 +403,9 @@ def test_refused_records_that_were_blamed_are_tried_again_at_once():
         waits.append(machine.handle(ev.Aborted(E(number)))[-1].after_s)
     assert waits == [0.0, 0.0]
     machine.handle(ev.SendFailed(E(4), ev.SendFailure.BLAMED, "record 5 is refused"))
-    assert machine.handle(ev.Aborted(E(4))) == [fx.Fail("record 5 is refused", exit_code=1)]
+    machine.handle(ev.Aborted(E(4)))
+    released = machine.handle(ev.TransactionEnded(E(5), ev.Outcome.COMMITTED))
+    assert released == [fx.Fail("record 5 is refused", exit_code=1)]
 
 
 def test_a_failed_record_is_replayed_under_another_stamp():
@@ -414,10 +416,20 @@ def test_a_failed_record_is_replayed_under_another_stamp():
     assert machine.handle(ev.RecordFailed(stamp)) == []
 
 
-def test_on_error_stop_leaves_after_the_abort():
+@pytest.mark.parametrize("outcome", [ev.Outcome.COMMITTED, ev.Outcome.NOT_COMMITTED])
+def test_on_error_stop_releases_the_partitions_without_a_count_of_crashes_and_exits(outcome):
     machine = opened(P)
+    machine.handle(ev.NoteAttempt(P))
+    machine.handle(ev.Drained(E(2), {P: Offset(3)}, has_effects=False))
+    assert sent(machine.handle(ev.Sealed(E(2))))[P][1].attempts == 3
+    machine.handle(ev.TransactionEnded(E(2), ev.Outcome.COMMITTED))
+    machine.handle(ev.Applied(E(2)))
     machine.handle(ev.RecordFailed(machine.stamp, stop_message="record 3 cannot be processed"))
-    assert machine.handle(ev.Aborted(E(2))) == [fx.Fail("record 3 cannot be processed", 1)]
+    assert sent(machine.handle(ev.Aborted(E(3)))) == {P: (3, marker(4, released=Handover.RELEASED))}
+    effects = machine.handle(ev.TransactionEnded(E(4), outcome))
+    if outcome is ev.Outcome.NOT_COMMITTED:
+        effects = machine.handle(ev.Aborted(E(4)))
+    assert effects == [fx.Fail("record 3 cannot be processed", 1)]
 
 
 def test_a_noted_attempt_is_committed_before_its_record_and_cleared_by_progress():

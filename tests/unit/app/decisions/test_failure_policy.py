@@ -51,14 +51,12 @@ def test_without_failures_everything_is_read_at_will():
     assert quiet.ending(P, Offset(0), "a") is None
 
 
-def test_a_failing_record_is_pinned_noted_and_tried_alone():
+def test_a_failing_record_is_tried_alone_without_counting_the_attempt_as_a_crash():
     failures = policy()
     assert failures.record_failed(failure(7)) == Replay(after_s=0.1)
     assert not failures.quiet
     assert plan(failures, 3, 3) == ReadUpTo(P, Offset(7), frozenset())
     commit(failures, 7)
-    assert plan(failures, 7, 7) == NoteFirst(P)
-    commit(failures, 7, attempts=3)
     assert plan(failures, 7, 7) == TryAlone(P, 1)
     commit(failures, 8)
     assert failures.quiet
@@ -82,10 +80,10 @@ def test_what_fails_in_a_task_without_a_name_is_not_ended_for_agents():
     assert failures.ending(P, Offset(7), "agent") is None
 
 
-def test_each_failed_attempt_is_noted_anew():
+def test_each_attempt_at_a_record_that_may_crash_the_worker_is_counted_first():
     failures = policy()
-    failures.record_failed(failure(7))
-    commit(failures, 7, attempts=0)
+    failures.claimed({P: Start(Offset(7), attempts=2)})
+    assert plan(failures, 7, 7) == NoteFirst(P)
     commit(failures, 7, attempts=3)
     failures.record_failed(failure(7))
     assert plan(failures, 7, 7) == NoteFirst(P)
@@ -100,8 +98,6 @@ def test_a_failing_batch_is_halved_until_one_record_is_left():
     assert failures.record_failed(failure(10, 4)) == Replay()
     assert plan(failures, 10, 10) == TryAlone(P, 2)
     assert failures.record_failed(failure(10, 2)) == Replay()
-    assert plan(failures, 10, 10) == NoteFirst(P)
-    commit(failures, 10, attempts=3)
     assert plan(failures, 10, 10) == TryAlone(P, 1)
 
 
@@ -175,12 +171,12 @@ def test_a_failure_inside_a_suspect_range_blames_its_own_record_alone():
     failures.record_failed(failure(8, agent="a"))
     assert failures.ending(P, Offset(7), "a") is None
     assert failures.ending(P, Offset(8), "a") is Ending.DEAD_LETTER
-    assert plan(failures, 7, 7) == NoteFirst(P)
+    assert plan(failures, 7, 7) == TryAlone(P, 1)
     commit(failures, 8)
     assert failures.given_up(P) == {8: {"a"}}
     commit(failures, 9)
     assert not failures.given_up(P)
-    assert plan(failures, 9, 9) == NoteFirst(P)
+    assert plan(failures, 9, 9) == TryAlone(P, 1)
     commit(failures, 10)
     assert failures.quiet
 
@@ -191,7 +187,7 @@ def test_a_partition_that_is_not_read_keeps_no_other_from_its_end():
     for _ in range(2):
         failures.record_failed(failure(0, at=Q))
     committed = {P: Offset(3), Q: Offset(0)}
-    assert failures.plan(committed, {Q: Offset(0)}) == NoteFirst(Q)
+    assert failures.plan(committed, {Q: Offset(0)}) == TryAlone(Q, 1)
     assert failures.plan(committed, {}) == ReadUpTo(P, Offset(9), frozenset([Q]))
     assert failures.plan(committed, committed) == ReadUpTo(P, Offset(9), frozenset([Q]))
 

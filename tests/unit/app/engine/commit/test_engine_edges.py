@@ -162,7 +162,8 @@ def test_a_dead_letter_waits_for_room_in_the_queue():
 def test_a_dead_letter_without_room_aborts_the_epoch_and_keeps_its_error(monkeypatch):
     monkeypatch.setattr(sender_module, "_ROOM_POLLS", 1)
     runtime, posted = dead_letter(refusals=9)
-    assert [event.kind for event in posted] == [ev.SendFailure.ABORTABLE]
+    assert not posted
+    assert isinstance(runtime.gate.rejected, ProducerFull)
     assert (P0, 5, "agent") in runtime.failures.letters.errors
     assert not runtime.sender.has_effects
 

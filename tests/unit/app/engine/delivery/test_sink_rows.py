@@ -243,14 +243,14 @@ async def test_rows_of_an_aborted_attempt_are_dropped(tmp_path, path):
 
 def buffered(gate=None, stamp=None, *, is_finished=False):
     """A buffer with one open participant, and a reader that was handed a record."""
-    gate = gate or SimpleNamespace(stamp=object(), left_out=set())
+    gate = gate or SimpleNamespace(stamp=object(), left_out=set(), is_committing=False)
     rows = EpochRows(gate, Succession(()))
     sized = SimpleNamespace(
         name="p", encode=lambda value: EncodedRows(1, value, None), stamp=gate.stamp
     )
     rows.opened["p"] = sized
     batch = SimpleNamespace(stamp=stamp or gate.stamp)
-    record = SimpleNamespace(live=True)
+    record = SimpleNamespace(live=True, batch=batch)
     reader = Reader(lambda: HandedOut(batch, Blamed.one(("words", 0), 5), is_finished, record))
     reader.agent = "agent"
     return rows, sized, reader

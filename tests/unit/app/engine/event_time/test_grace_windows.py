@@ -272,7 +272,7 @@ async def test_times_of_partitions_without_a_clock_are_not_kept(tmp_path):
         await driver.feed("orders", 1, key="a", timestamp=1000.0)
         await driver.feed("other", 1, key="a", timestamp=1000.0)
         await driver.settle()
-        assert all(at.event_times._runs == [] for at in runtime_of(app).inflow.inputs.values())
+        assert all(at.event_times.runs == [] for at in runtime_of(app).inflow.inputs.values())
 
 
 async def test_an_app_without_grace_has_no_clock(tmp_path):

@@ -8,7 +8,6 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
-from harness.rebalancing import Rebalancing
 from onceflow.engine.records import isolation
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import ConfigError
@@ -119,70 +118,6 @@ async def test_one_agent_may_be_tried_more_often_than_the_others(tmp_path):
         await driver.settle()
         assert len(app.tried) == 8
         assert [record.value for record in driver.outputs("copies")] == [b"1"]
-
-
-async def test_a_call_that_hangs_delays_no_commit_of_the_others(tmp_path):
-    app = onceflow.App("shop", topic_partitions=2, retry_backoff_ms=1)
-    orders = app.topic("orders", key_type=str, value_type=int)
-    clicks = app.topic("clicks", key_type=str, value_type=int)
-    copies = app.topic("copies", value_type=int)
-    spent = app.Table("spent", default=int)
-    answers, called = asyncio.Event(), []
-
-    @app.agent(orders)
-    async def add(stream):
-        async for key, cents in stream.items():
-            spent[key] += cents
-
-    @app.agent(clicks)
-    async def ask(stream):
-        async for click in stream:
-            called.append(click)
-            await answers.wait()
-            await copies.send(value=click)
-
-    runtime = runtime_of(app)
-    async with TopologyDriver(app, tmp_path) as driver:
-        for number in range(3):
-            await driver.feed("clicks", number, partition=0)
-        await until(lambda: called)
-        for number in range(1, 4):
-            await driver.feed("orders", 1, key="ann", partition=0)
-            await until(lambda: runtime.inflow.records)
-            await driver._end_epoch()
-            assert runtime.inbox.machine.committed_offsets[Partition("orders", 0)] == number
-            assert runtime.inbox.machine.committed_offsets[Partition("clicks", 0)] == 0
-        answers.set()
-        await driver.settle()
-        assert called == [0, 1, 2], "no call was made twice"
-        assert sorted(int(record.value) for record in driver.outputs("copies")) == [0, 1, 2]
-
-
-async def test_a_call_that_hangs_may_outlive_its_partition(tmp_path):
-    app = onceflow.App("shop", topic_partitions=2, retry_backoff_ms=1)
-    clicks = app.topic("clicks", key_type=str, value_type=int)
-    copies, called = app.topic("copies", value_type=int), []
-
-    @app.agent(clicks)
-    async def ask(stream):
-        async for click in stream:
-            called.append(click)
-            if called == [0]:
-                await asyncio.Event().wait()
-            await copies.send(value=click)
-
-    runtime, group, first = runtime_of(app), Rebalancing(app), Partition("clicks", 0)
-    async with TopologyDriver(app, tmp_path) as driver:
-        await driver.feed("clicks", 0, partition=0)
-        await until(lambda: called)
-        await driver._end_epoch()
-        await until(lambda: any(cursor.is_slow for cursor in runtime.gate.cursors))
-        await group.revoke(first)
-        await driver.feed("clicks", 1, partition=1)
-        await driver.settle()
-        group.assign(first)
-        await driver.settle()
-        assert sorted(int(record.value) for record in driver.outputs("copies")) == [0, 1]
 
 
 def an_app_with_aborts():

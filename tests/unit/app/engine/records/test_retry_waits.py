@@ -17,8 +17,8 @@ from onceflow.decisions.failures import (
     FailureOptions,
     FailurePolicy,
     Hold,
-    NoteFirst,
     ReadUpTo,
+    TryAlone,
 )
 from onceflow.engine.records import failures
 from onceflow.engine.runtime.runtime import runtime_of
@@ -53,7 +53,7 @@ def test_a_waiting_suspect_is_read_up_to_but_not_tried():
     behind, there = {P: Offset(3), Q: Offset(0)}, {P: Offset(7), Q: Offset(0)}
     assert policy.plan(behind, behind, waiting) == ReadUpTo(P, Offset(7), frozenset())
     assert policy.plan(there, there, waiting) == Hold(waiting, waiting)
-    assert policy.plan(there, there) == NoteFirst(P)
+    assert policy.plan(there, there) == TryAlone(P, 1)
 
 
 async def test_other_partitions_are_committed_while_one_waits_for_its_retry(tmp_path, long_waits):

@@ -4,16 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 import onceflow
 from harness.awaiting import until
 from harness.sink_apps import sample
 from onceflow.decisions.commit_epoch import EpochState
-from onceflow.engine.commit import epoch_driver
-from onceflow.engine.records import lockstep
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
 
 WORDS = [f"w{n}" for n in range(60)]
@@ -143,37 +138,3 @@ async def test_a_reader_that_fails_costs_one_abort_and_then_goes_first(tmp_path)
         assert copied(driver, "copies") == copied(driver, "quick-copies") == [*range(60)]
         assert machine.stamp.attempt <= 2
     assert all(tried.count(number) >= 3 for number in range(60))
-
-
-@pytest.mark.parametrize("goes_first", [True, False])
-async def test_a_call_that_hangs_in_one_reader_holds_up_no_other_topic(
-    tmp_path, monkeypatch, goes_first
-):
-    """Unless it went first already, others have read on, and the first epoch is replayed."""
-    monkeypatch.setattr(epoch_driver, "_LAG_S", 0.01)
-    answers, called = asyncio.Event(), []
-
-    async def work(number):
-        called.append(number)
-        if number == 1:
-            await answers.wait()
-
-    app, driving = shared_by_two(tmp_path, work)
-    async with driving as driver:
-        runtime = runtime_of(app)
-        for reader in runtime.gate.cursors if goes_first else ():
-            if reader.owner.endswith("ask"):
-                lockstep.go_first(reader)
-        await driver.feed_many("numbers", [(None, number) for number in range(3)])
-        await until(lambda: 1 in called)
-        for number in range(1, 4):
-            await driver.feed("other", number)
-            await until(lambda: runtime.inflow.records)
-            await driver._end_epoch()
-            committed = runtime.inbox.machine.committed_offsets
-            assert committed[Partition("other", 0)] >= number - (not goes_first)
-        assert committed[Partition("numbers", 0)] == 1
-        answers.set()
-        await driver.settle()
-        assert copied(driver, "copies") == copied(driver, "quick-copies") == [0, 1, 2]
-        assert called in ([[0, 1, 2]] if goes_first else [[0, 1, 0, 1, 2], [0, 1, 1, 2]])

@@ -338,7 +338,7 @@ async def test_callbacks_that_fail_slowly_do_not_keep_each_other_from_being_skip
 
     async with TopologyDriver(app, tmp_path) as driver:
         for order in "abcd":
-            await driver.feed("orders", order, key=order, timestamp=1000.0)
+            await driver.feed("orders", order, key=order, timestamp=1000.0 - (order != "d"))
         await driver.settle()
         assert driver.table("calls") == {}
     assert len(commits) == len(set(commits)) == 4

@@ -1,0 +1,82 @@
+"""Every effect of a record passes through `admit_effect`.
+
+A function that changes the open epoch either calls it, or is listed here with the reason why what
+it does is no effect of a record. So a new kind of effect cannot be added without a decision.
+"""
+
+from __future__ import annotations
+
+import ast
+
+from codebase.sources import dotted, expect_none, functions, parse, production
+
+ADMITTING = {"admit_effect", "_admit"}
+PRODUCING = {"produce", "produce_many"}
+
+NOT_FOR_A_RECORD = {
+    "Sender.produce_pending": "sends without a record, which an abort repeats",
+    "PendingSend.produce": "likewise",
+    "DeadLetters._dead_letter": "through Sender.produce",
+    "Strays.pass_on": "through Sender.produce",
+    "_Watched.produce": "a wrapper of the producer",
+    "_Watched.produce_many": "likewise",
+    "Undo.before": "called by admit_effect",
+    "Undo.keep": "ends the savepoints of admitted effects",
+    "Undo.roll_back": "takes admitted effects back",
+}
+
+COMMITTING = (
+    "onceflow.engine.clients.succession",
+    "onceflow.engine.commit.",
+    "onceflow.engine.stores.seal",
+)
+"""Modules that write what the commit itself adds, or wrap the producer."""
+
+
+def changes_the_epoch(node: ast.AST) -> bool:
+    """Return whether a node produces a record, buffers sink rows or marks a record."""
+    if isinstance(node, ast.Attribute):
+        is_marking = node.attr == "has_effects" and isinstance(node.ctx, ast.Store)
+        return is_marking or node.attr in PRODUCING
+    return isinstance(node, ast.Call) and dotted(node.func) == "BufferedRows"
+
+
+def bypassing(module) -> set[str]:
+    """Return the functions that change the epoch without asking for admission."""
+    found = set()
+    for function in functions(module):
+        nodes = list(ast.walk(function.node))
+        called = {dotted(each.func).split(".")[-1] for each in nodes if isinstance(each, ast.Call)}
+        is_admitted = function.node.name in ADMITTING or called & (ADMITTING | {"record_of"})
+        if any(map(changes_the_epoch, nodes)) and not is_admitted:
+            found.add(function.qualname)
+    return found
+
+
+def engine():
+    return [each for each in production() if each.room == "engine"]
+
+
+def test_only_admitted_effects_change_the_epoch():
+    found = set().union(*(bypassing(m) for m in engine() if not m.name.startswith(COMMITTING)))
+    expect_none(found ^ NOT_FOR_A_RECORD.keys())
+
+
+def test_a_record_gets_a_table_partition_for_writing_only_by_admission():
+    found = [
+        function.where
+        for module in engine()
+        for function in functions(module)
+        if "parts[batch." in (code := ast.unparse(function.node)).replace("record.batch", "batch")
+        and "admit_effect(" not in code
+        and module.name != "onceflow.engine.tables.earlier"  # fills a new table at a takeover
+    ]
+    expect_none(found)
+
+
+def test_an_effect_that_bypasses_admission_is_recognised():
+    module = parse(
+        "def new_effect(record):\n    transaction.produce('topic', b'', None)\n"
+        "def admitted(record):\n    admit_effect(gate, record)\n    transaction.produce()\n"
+    )
+    assert bypassing(module) == {"new_effect"}

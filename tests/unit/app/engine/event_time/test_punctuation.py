@@ -1,0 +1,234 @@
+"""Timers fire between records, and work that is due does not wait for an idle interval."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+
+import onceflow
+from harness.awaiting import until
+from onceflow.decisions import epoch_events as ev
+from onceflow.decisions.commit_pace import CommitPace
+from onceflow.engine.commit import epoch_driver
+from onceflow.engine.event_time import closing, due_queues
+from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.stores import by_clock
+from onceflow.testing import TopologyDriver, WorkerFailed
+
+START_S, ORDERS = 1_700_000_000, 50
+
+
+def reminder_app(callback=None, read=lambda stream: stream.events(), agent=None, **settings):
+    """The example of the guide; ``read`` returns the events of a stream."""
+    app = onceflow.App("shop", topic_partitions=1, **settings)
+    reminders = app.topic("reminders", value_serializer="json")
+
+    async def remind(order, _):
+        await reminders.send(value=order)
+        if callback is not None:
+            await callback(order)
+
+    unpaid = app.Timers("unpaid", on_due=remind, grace=10)
+
+    @app.agent(app.topic("orders", key_type=str, value_type=bool), **(agent or {}))
+    async def watch(stream):
+        async for event in read(stream):
+            if event.value:
+                unpaid.cancel(event.key)
+            else:
+                unpaid.set(event.key, at=event.timestamp + 900)
+
+    app.unpaid = unpaid
+    return app
+
+
+async def feed_backlog(driver, paid_after_s=3600, kinds=(False, True)):
+    events = [(60 * n + paid_after_s * paid, n, paid) for n in range(ORDERS) for paid in kinds]
+    for at_s, number, is_paid in sorted(events):
+        await driver.feed("orders", is_paid, key=f"o{number}", timestamp=START_S + at_s)
+
+
+def reminded(driver):
+    return [json.loads(record.value) for record in driver.outputs("reminders")]
+
+
+ALL = [f"o{number}" for number in range(ORDERS)]
+
+
+async def lists_of_one(stream):
+    async for [event] in stream.take_events(1, within=1):
+        yield event
+
+
+async def slowly(stream):
+    async for event in stream.events():
+        await asyncio.sleep(0.001)
+        yield event
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"read": lists_of_one}, {"read": slowly}, {"agent": {"concurrency": 2}}],
+    ids=["records", "lists", "awaiting", "concurrent"],
+)
+@pytest.mark.parametrize(("paid_after_s", "expected"), [(3600, ALL), (600, [])])
+async def test_a_timer_fires_before_a_later_record_cancels_it(
+    tmp_path, options, paid_after_s, expected
+):
+    async with TopologyDriver(reminder_app(**options), tmp_path) as driver:
+        await feed_backlog(driver, paid_after_s)
+        await driver.settle()
+        assert reminded(driver) == expected
+
+
+async def test_stored_timers_fire_between_records_however_many_scans_they_take(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(due_queues, "_SCAN_KEYS", 3)
+    async with TopologyDriver(reminder_app(), tmp_path) as driver:
+        for order in ALL:
+            await driver.feed("orders", False, key=order, timestamp=START_S)
+        await driver.settle()
+        for order in ("another", *ALL):
+            await driver.feed("orders", True, key=order, timestamp=START_S + 3600)
+        await driver.settle()
+        assert reminded(driver) == sorted(ALL)
+
+
+async def test_a_timer_waits_for_the_topic_whose_records_may_cancel_it(tmp_path):
+    app = reminder_app()
+
+    @app.agent(app.topic("payments", key_type=str, value_type=bool))
+    async def pay(stream):
+        async for event in stream.events():
+            app.unpaid.cancel(event.key)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed_backlog(driver, kinds=[False])
+        await driver.settle()
+        for number in range(ORDERS):
+            at_s = START_S + 60 * number + 1000
+            await driver.feed("payments", True, key=f"o{number}", timestamp=at_s)
+        await driver.settle()
+        # Each payment but the first follows one that has moved the watermark past its timer.
+        due = [f"o{n}" for n in range(1, ORDERS) if 60 * n + 910 <= 60 * (ORDERS - 1)]
+        assert reminded(driver) == due
+
+
+async def test_timers_that_fired_in_an_aborted_attempt_fire_once(tmp_path):
+    aborted = []
+
+    async def abort_once(order):
+        if order == "o20" and not aborted:
+            aborted.append(order)
+            inbox = runtime_of(app).inbox
+            inbox.post(ev.RecordFailed(inbox.machine.stamp))
+            await asyncio.sleep(0.01)
+
+    app = reminder_app(abort_once)
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed_backlog(driver)
+        await driver.settle()
+        assert reminded(driver) == ALL
+
+
+async def test_a_commit_waits_for_a_callback_between_records(tmp_path):
+    async def commit_meanwhile(order):
+        if order == "o20":
+            runtime_of(app).inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
+            await asyncio.sleep(0.05)
+            await app.send("reminders", value=b'"after the wait"')
+
+    app = reminder_app(commit_meanwhile)
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed_backlog(driver)
+        await driver.settle()
+        assert reminded(driver) == [*ALL[:21], "after the wait", *ALL[21:]]
+
+
+async def fail_for_o20(order):
+    if order == "o20":
+        raise ValueError(order)
+
+
+async def test_a_callback_that_fails_between_records_stops_the_worker(tmp_path):
+    async with TopologyDriver(reminder_app(fail_for_o20), tmp_path) as driver:
+        await feed_backlog(driver)
+        with pytest.raises(WorkerFailed, match="on_due of table unpaid failed for 'o20'"):
+            await driver.settle()
+        assert "o20" not in reminded(driver)
+
+
+async def test_a_callback_that_fails_between_records_is_skipped_with_its_sends(tmp_path):
+    async with TopologyDriver(reminder_app(fail_for_o20, on_error="skip"), tmp_path) as driver:
+        await feed_backlog(driver)
+        await driver.settle()
+        assert reminded(driver) == [order for order in ALL if order != "o20"]
+
+
+async def test_a_slow_agent_does_not_limit_another_to_one_timer_per_call(tmp_path):
+    app, calls = reminder_app(), []
+
+    @app.agent(app.topic("clicks", value_type=int))
+    async def call(stream):
+        async for click in stream:
+            calls.append(click)
+            await asyncio.sleep(0.05)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed_many("clicks", [(None, click) for click in range(ORDERS)])
+        await until(lambda: calls)
+        await feed_backlog(driver)
+        await until(lambda: runtime_of(app).sender.sent == ORDERS)
+        assert len(calls) < ORDERS / 2
+
+
+async def test_windows_that_are_due_close_without_waiting_for_an_interval(tmp_path, monkeypatch):
+    for module in (closing, by_clock):
+        monkeypatch.setattr(module, "EXPIRED_ROWS_PER_EPOCH", 2)
+    monkeypatch.setattr(epoch_driver, "_IDLE_S", 3600)
+    pace = CommitPace(interval_s=3600, interval_s_max=3600, early_s=0.005)
+    monkeypatch.setattr(epoch_driver, "CommitPace", lambda *_: pace)
+    app, closed = onceflow.App("shop", topic_partitions=1), []
+    counts = app.Table("counts", default=int, on_window_close=lambda key, _: closed.append(key))
+    counts = counts.tumbling(10, grace=0)
+
+    @app.agent(app.topic("orders", key_type=str, value_type=int))
+    async def count(stream):
+        async for event in stream.events():
+            counts[event.key] += 1
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for number in range(ORDERS):
+            await driver.feed("orders", 1, key=str(number), timestamp=START_S)
+        await driver.settle()
+        await driver.feed("orders", 1, key="later", timestamp=START_S + 60)
+        await until(lambda: len(closed) == ORDERS)
+
+
+async def test_a_table_with_expires_that_an_abort_has_emptied_causes_no_commits(tmp_path):
+    app = onceflow.App("shop", topic_partitions=1, on_error="skip")
+
+    async def fail(key, _):
+        del key
+        runtime_of(app).inbox.post(ev.RecordFailed(runtime_of(app).inbox.machine.stamp))
+        is_first.clear()
+        await asyncio.sleep(0.01)
+
+    is_first = [True]
+    counts = app.Table("counts", default=int, on_window_close=fail).tumbling(10, expires=15)
+
+    @app.agent(app.topic("orders", key_type=str, value_type=int))
+    async def count(stream):
+        async for event in stream.events():
+            if is_first:
+                counts[event.key] += 1
+
+    async with TopologyDriver(app, tmp_path, settle_s=5) as driver:
+        for at_s in (START_S, START_S + 60):
+            await driver.feed("orders", 1, key="ann", timestamp=at_s)
+        await driver.settle()
+        assert not is_first
+        assert driver.table("counts") == {}
