@@ -30,6 +30,9 @@ SCHEME = "onceflow"
 LEADER_SUFFIX = "-__assignor-__leader"
 """Suffix of the topic whose only partition determines which worker leads. It has no records."""
 
+POSITIONS_SUFFIX = "-onceflow-positions"
+"""Suffix of the topic in which an application backs up its offsets. It is never an input."""
+
 
 class BranchId(NamedTuple):
     """Names the branches of one commit epoch, of which each two-phase sink has one. Ordered."""

@@ -287,6 +287,11 @@ BUSY = """
     async def regroup(stream):
         async for value in stream.group_by(lambda value: str(value), name="value"):
             pass
+
+    @app.timer(0.2)
+    async def ask():
+        if "ASKS" in os.environ and "a" in totals:
+            print("strong read:", (await totals.lookup("a", read="strong")).value, flush=True)
 """
 
 
@@ -331,6 +336,15 @@ def live(busy: OperatedApp, name: str, sums: int, end: Callable[[Worker], object
         end(worker)
     finally:
         worker.kill()
+
+
+def test_a_strong_read_needs_no_acl_for_the_internal_topics_of_kafka(busy, monkeypatch):
+    monkeypatch.setenv("ASKS", "yes")
+    needed = busy.document("topology", "APP", "--resources", "--rules", "literal")
+    allow(busy.admin, "clerk", needed["rights"])
+    for topic in needed["topics"]:
+        busy.topic(topic["name"], topic["partitions"], **topic["config"])
+    live(busy, "one", 2, lambda worker: worker.wait_log("strong read: 3"))
 
 
 @pytest.mark.parametrize("rules", ["literal", pytest.param("prefixed", marks=pytest.mark.long)])

@@ -147,7 +147,7 @@ async def end_again(
         await producer.begin_transaction()
         for topic, number in partitions:
             if topic == OFFSETS:
-                # An offset that nobody uses; `offsets.Witness` has the same one.
+                # An offset that nobody uses; `offsets.INTERNAL_WITNESS` is the same one.
                 await producer.send_offsets_to_transaction(
                     {aiokafka.TopicPartition(OFFSETS, 0): 0}, config.group
                 )

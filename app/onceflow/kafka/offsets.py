@@ -12,6 +12,10 @@ uses (`Witness`), and takes an answer only if that has the note, or a later one 
 
 Rules of the file:
 
+- Earlier versions read the group's offsets for all topics except Kafka's internal ones, and exit
+  if any metadata is not a commit marker. So a note is a valid marker that proves nothing.
+- An offset for the group's own positions topic is a witness, never an input position. It is
+  reported as missing, whatever its metadata. Version c43723ae commits 16 hex digits there.
 - Offsets are asked for by consumers that never subscribe, and so never join the group. With an
   administration client librdkafka 2.16 dies of a null pointer whenever a broker answers that it is
   not the group's coordinator: ``rd_kafka_handle_OffsetFetch`` (rdkafka_request.c) then gives an
@@ -43,8 +47,9 @@ from typing import NamedTuple
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
 from onceflow import limits
+from onceflow.decisions.marker import NO_COMMIT_EPOCH, Handover, Marker, parse
 from onceflow.errors import DataAtRisk, OnceflowError, Unreachable
-from onceflow.ids import Partition
+from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition
 from onceflow.kafka.configuration import ClientConfig, Hooks, Isolation, offsets_config
 from onceflow.kafka.errors import Connection, classified, classify, kind_of, unmasked
 from onceflow.kafka.queries import OFFSETS
@@ -82,8 +87,11 @@ class Witness(NamedTuple):
     commit_note: Callable[[TopicPartition], None] | None = None
 
 
-_ANY_WITNESS = Witness(Partition(OFFSETS, 0))
-"""Of the topic in which the offsets themselves lie, so that it exists."""
+INTERNAL_WITNESS = Witness(Partition(OFFSETS, 0))
+"""The preferred witness: the topic always exists, and no version takes it for an input."""
+
+_REPLACE_S_MAX = 1.0
+"""How long to wait for the replacement of an invalid note. A takeover waits for it."""
 
 
 class Committed(NamedTuple):
@@ -113,7 +121,7 @@ class CommittedOffsets:
     """Reads the committed offsets of groups, from any thread. Costs threads: close it."""
 
     def __init__(self, config: ClientConfig) -> None:
-        self.witness = _ANY_WITNESS
+        self.witness = INTERNAL_WITNESS
         self._config = config
         self._lock = threading.Lock()
         self._readers: dict[tuple[str, Stability], _Reader] = {}
@@ -153,10 +161,48 @@ class CommittedOffsets:
         silence_s: float = 0.0,
     ) -> dict[Partition, Committed]:
         """Like ``committed``, but blocking."""
-        if not partitions:
-            return {}
+        asked = frozenset(p for p in partitions if p.topic != group + POSITIONS_SUFFIX)
+        ignored = dict.fromkeys(partitions - asked, Committed(None, ""))
+        if not asked:
+            return ignored
         if stable is Stability.PROVEN:
-            return self._read_proven(group, partitions, timeout_s, silence_s)
+            return ignored | self._read_proven(group, asked, timeout_s, silence_s)
+        return ignored | self._fetch(group, asked, stable, timeout_s, silence_s)
+
+    async def replace_invalid_note(self, group: str, witness: Witness, timeout_s: float) -> None:
+        """Overwrite the witness's metadata if it would make an earlier version exit.
+
+        Best effort: Kafka rejects the commit during a rebalance, and a worker of c43723ae may write
+        such metadata again. Call it regularly.
+        """
+        await asyncio.to_thread(self._replace_invalid_note, group, witness, timeout_s)
+
+    def _replace_invalid_note(self, group: str, witness: Witness, timeout_s: float) -> None:
+        def stored() -> str:
+            asked = frozenset({witness.partition})
+            return self._fetch(group, asked, Stability.LATEST, timeout_s)[
+                witness.partition
+            ].metadata
+
+        before = stored()
+        if _is_valid(before):
+            return
+        with self._lent((group, Stability.LATEST)) as reader:
+            (witness.commit_note or reader.commit_note)(_Proof(witness).new_note())
+        # The commit is asynchronous, and the worker may be about to exit.
+        end_s = time.monotonic() + _REPLACE_S_MAX
+        while stored() == before and time.monotonic() < end_s:
+            time.sleep(limits.OFFSETS_AGAIN_S)
+
+    def _fetch(
+        self,
+        group: str,
+        partitions: frozenset[Partition],
+        stable: Stability,
+        timeout_s: float,
+        silence_s: float = 0.0,
+    ) -> dict[Partition, Committed]:
+        """Read latest or stable offsets as Kafka stores them, including those of witnesses."""
         question = _Question(group, partitions, time.monotonic())
         end_s = question.asked_at_s + timeout_s
         silence_end_s = question.asked_at_s + max(timeout_s, silence_s)
@@ -187,7 +233,7 @@ class CommittedOffsets:
                     (proof.witness.commit_note or reader.commit_note)(proof.new_note())
                 try:
                     asked = partitions | {proof.witness.partition}
-                    found = self.read(group, asked, Stability.STABLE, timeout_s, silence_s)
+                    found = self._fetch(group, asked, Stability.STABLE, timeout_s, silence_s)
                 except Pending as pending:
                     raise Pending(group, partitions, timeout_s) from pending
                 shown = found.pop(proof.witness.partition).metadata
@@ -277,7 +323,11 @@ class _Proof:
     def new_note(self) -> TopicPartition:
         """Return another note to be committed."""
         self._again_s = float("inf")
-        self._first, self.note = None, secrets.token_hex(8)
+        # Released and without an epoch: a reader fences nobody and commits no sink for it.
+        marker = Marker(
+            Incarnation(secrets.token_hex(8)), NO_COMMIT_EPOCH, released=Handover.RELEASED
+        )
+        self._first, self.note = None, marker.encode()
         return TopicPartition(*self.witness.partition, self.witness.offset, self.note)
 
     def is_given(self, shown: str, reader: _Reader) -> bool:
@@ -334,6 +384,14 @@ class _Reader:
 
     def close(self) -> None:
         self._consumer.close()
+
+
+def _is_valid(metadata: str) -> bool:
+    try:
+        parse(metadata)
+    except DataAtRisk:
+        return False
+    return True
 
 
 def _metadata_of(row: TopicPartition) -> str:

@@ -160,6 +160,7 @@ class TopicDescription:
         replication_factor: number of replicas of partition 0.
         leaderless: numbers of partitions that nobody leads at the moment.
         is_writable: whether we may write to it, as far as the brokers say.
+        is_readable: whether the brokers confirm that we may read it, and so commit offsets for it.
     """
 
     name: str
@@ -168,6 +169,7 @@ class TopicDescription:
     replication_factor: int
     leaderless: tuple[int, ...] = ()
     is_writable: bool = True
+    is_readable: bool = False
 
 
 def is_made_on_demand(client: Any, name: str, timeout_s: float) -> bool:
@@ -204,6 +206,7 @@ def describe_topics(client: Any, names: list[str], timeout_s: float) -> dict[str
             replication_factor=len(partitions[0].replicas) if partitions else 0,
             leaderless=tuple(p.id for p in partitions if p.leader is None or p.leader.id < 0),
             is_writable=not operations or "WRITE" in operations,
+            is_readable=operations is not None and "READ" in operations,
         )
     return found
 

@@ -350,6 +350,9 @@ class MemoryOffsets:
         del group
         return {each: self._log.committed(each) for each in partitions}
 
+    async def replace_invalid_note(self, *_witness: object) -> None:
+        """Do nothing: no earlier version has written to this log."""
+
     def close(self) -> None:
         """Do nothing: there are no threads to end."""
 

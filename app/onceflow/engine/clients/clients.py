@@ -100,7 +100,7 @@ class Clients:
         transaction: the transactional producer of the present epoch; changed by `take_turns`.
         transaction_thread: runs blocking transaction calls.
         recall: finds the committed offsets that Kafka has deleted; set before any is read.
-        witness: returns what proves readings, see `kafka.offsets`; None while there is no consumer.
+        witness: returns the witness for proven reads, see `kafka.offsets`; set before any is made.
         batch_bytes: largest batch that all topics written to accept.
     """
 
@@ -117,7 +117,7 @@ class Clients:
         self.recall: Callable[
             [frozenset[Partition]], Awaitable[Mapping[Partition, CommittedOffset]]
         ] = cast("Any", None)
-        self.witness: Callable[[], Witness | None] = lambda: None
+        self.witness: Callable[[], Awaitable[Witness]] = cast("Any", None)
         self.transaction_thread: CallThread = cast("Any", None)
         self.transaction: TransactionalProducer = cast("Any", None)
         self._context = context
@@ -137,6 +137,12 @@ class Clients:
         if self._admin is None:
             self._admin = self.makers.admin(self.config)
         return self._admin
+
+    @property
+    def offsets(self) -> CommittedOffsets:
+        if self._offsets is None:
+            self._offsets = self.makers.offsets(self.config)
+        return self._offsets
 
     def fit_batches(self, most_bytes: int) -> None:
         """Let no batch be larger than a topic accepts (``max.message.bytes``).
@@ -264,15 +270,10 @@ class Clients:
         Raises:
             Pending: an open transaction may change them (stable readings only).
         """
-        if self._offsets is None:
-            self._offsets = self.makers.offsets(self.config)
         if stability is Stability.PROVEN:
-            witness = self.witness()
-            if witness is None:
-                raise Unreachable("This process is no member of the group now, and proves nothing.")
-            self._offsets.witness = witness
+            self.offsets.witness = await self.witness()
         group, asked = self._context.app.conf.id, frozenset(partitions)
-        reading = self._offsets.committed(group, asked, stability, OFFSETS_S_MAX)
+        reading = self.offsets.committed(group, asked, stability, OFFSETS_S_MAX)
         if stability is not Stability.LATEST:
             reading = self.forgotten.unblocking(reading, asked)
         found = await reading

@@ -19,7 +19,7 @@ from onceflow.decisions.takeover import ResetPolicy
 from onceflow.elsewhere import is_elsewhere
 from onceflow.engine.clients.succession import Succession
 from onceflow.errors import ApplicationEnded, ConfigError, InvariantViolation, OnceflowError
-from onceflow.ids import Incarnation, Partition
+from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition
 from onceflow.observe import catalogue
 from onceflow.observe.board import WorkerBoard
 from onceflow.observe.events import LogEvent
@@ -54,7 +54,7 @@ def dead_letter_topic(app_id: str) -> str:
 
 
 def positions_topic(app_id: str) -> str:
-    return f"{app_id}-onceflow-positions"
+    return app_id + POSITIONS_SUFFIX
 
 
 def moments_topic(app_id: str) -> str:

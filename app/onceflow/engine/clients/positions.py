@@ -102,6 +102,8 @@ def fold_positions(kept: dict[Partition, KeptPosition], run: Run) -> None:
         if key is None:
             continue
         partition = Partition(*orjson.loads(key))
+        if partition.topic == run.partition.topic:
+            continue  # Written by a reset of an earlier version that took a witness for an input.
         if value is None:
             kept.pop(partition, None)
             continue

@@ -41,11 +41,11 @@ from onceflow.engine.records.refused_sends import RefusedSends
 from onceflow.engine.records.sender import Sender
 from onceflow.engine.runtime.other_programs import OtherPrograms
 from onceflow.engine.runtime.topic_watch import TopicWatch
+from onceflow.engine.runtime.witnesses import Witnesses
 from onceflow.engine.stores.replica import Replicas
 from onceflow.engine.stores.stores import Stores
 from onceflow.engine.tables.tasks import Tasks
-from onceflow.ids import Partition, Stamp, new_incarnation
-from onceflow.kafka.offsets import Witness
+from onceflow.ids import Stamp, new_incarnation
 from onceflow.settings import Settings
 
 
@@ -73,14 +73,16 @@ class Parts(Context):
         self.stores = Stores(self, clients, self.declarations)
         self.replicas = Replicas(self.stores, clients, self.fail)
         self._make_reading()
-        clients.witness = self._witness
+        witnesses = Witnesses(clients, self.positions, self.membership)
+        clients.witness = witnesses.choose
         self.ledger = Ledger(self)
         self.participants = Participants(self, clients, self.gate, self.ledger)
         self.outbox_sinks = OutboxSinks(self, clients, self.inbox, self.sender)
         self.branches = BranchSteps(self, clients, self.inbox, self.participants, self.ledger)
         self.other_programs = OtherPrograms(self, clients, self.positions, self.membership)
         self.topic_watch = TopicWatch(
-            *(self, clients, self.positions, self.stores, self.other_programs), self.inflow.pause
+            *(self, clients, self.positions, self.stores, self.other_programs, witnesses),
+            self.inflow.pause,
         )
         self.moments = Moments(self, clients, self.declarations, self.positions, self.tasks)
         self.claim_checks = [
@@ -121,13 +123,6 @@ class Parts(Context):
         self.membership = Membership(
             self, self.clients, self.inbox, self.inflow, self.failures, self.tasks
         )
-
-    def _witness(self) -> Witness | None:
-        """Return what proves readings of markers: an offset in the topic of positions."""
-        poll, positions = self.inflow.poll, self.positions
-        if poll is None or not positions.is_kept:
-            return None
-        return Witness(Partition(positions.topic, 0), positions.end, poll.commit_beside)
 
     def make_epochs(self, *others: EndsWithEpoch) -> EpochDriver:
         """Create the driver of the commit protocol; the two-phase sinks must be known.

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.clients import Clients
     from onceflow.engine.clients.positions import Positions
     from onceflow.engine.runtime.other_programs import OtherPrograms
+    from onceflow.engine.runtime.witnesses import Witnesses
     from onceflow.engine.stores.stores import Stores
     from onceflow.kafka.admin import TopicDescription
 
@@ -45,6 +46,7 @@ class TopicWatch:
         positions: Positions,
         stores: Stores,
         other_programs: OtherPrograms,
+        witnesses: Witnesses,
         pause: Callable[[frozenset[str]], None],
     ) -> None:
         self._context = context
@@ -52,6 +54,7 @@ class TopicWatch:
         self._positions = positions
         self._stores = stores
         self._other_programs = other_programs
+        self._witnesses = witnesses
         self._pause = pause
         self._pins: Pins | None = None
         self._read: set[str] = set()
@@ -91,6 +94,7 @@ class TopicWatch:
             self._check_positions(found[name])
         await self._check_settings()
         await self._look_for_pauses()
+        await self._witnesses.repair()
 
     async def _look_for_pauses(self) -> None:
         """Find out which agents somebody has paused."""
