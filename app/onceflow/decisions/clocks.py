@@ -319,9 +319,9 @@ class TaskClock:
             clocks_ms = [clock.clock_ms for clock in own.values() if clock.goes_on]
         return latest_known(known_ms, slowest(clocks_ms))
 
-    def raised(self, clock_ms: int, feeds: Collection[Feeds]) -> TaskClock:
-        """Return the clocks with all tables moved on to a time, when nothing is left to read."""
-        reached = {each: max(self.reached.get(each, clock_ms), clock_ms) for each in feeds}
+    def raised(self, clocks_ms: Mapping[Feeds, int]) -> TaskClock:
+        """Return the clocks with tables advanced to these times, when nothing is left to read."""
+        reached = {each: max(self.reached.get(each, at), at) for each, at in clocks_ms.items()}
         return replace(self, reached=reached)
 
     def at_least(self, reached: Mapping[Feeds, int]) -> TaskClock:

@@ -10,10 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
+from onceflow.decisions.clocks import Feeds
 from onceflow.ids import Partition
 
 
@@ -92,10 +93,17 @@ class Closing:
     Attributes:
         until_ms: the clock.
         awaited: per topic the moments at which a window may close that counts its records.
+        limits_ms: per set of input topics, how far its tables may advance at most, because an
+            upstream table can still emit results with later timestamps.
     """
 
     until_ms: int
     awaited: Mapping[str, frozenset[Closings]]
+    limits_ms: Mapping[Feeds, int] = field(default_factory=dict["Feeds", "int"])
+
+    def until_ms_of(self, feeds: Feeds) -> int:
+        """Return the clock up to which the tables with these input topics are closed."""
+        return min(self.until_ms, self.limits_ms.get(feeds, self.until_ms))
 
     def called(self, due_ms: int, sent_to: Iterable[str]) -> None:
         """Update ``until_ms`` after a result, by the topics that the epoch has sent to so far."""

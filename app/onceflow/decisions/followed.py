@@ -41,11 +41,14 @@ class Look(NamedTuple):
         clock_ms: in its marker; None if it has none, as markers from before event time.
         is_read: whether no record was left behind the offset, by a later look at the end.
             False for a partition behind a ``group_by``, unless none of its sources has a clock.
+        has_due_left: whether results that are due by that clock have yet to be sent. The clock
+            then says nothing about what has arrived, and the previous one still applies.
     """
 
     offset: int | None
     clock_ms: int | None
     is_read: bool
+    has_due_left: bool = False
 
 
 class _Source(NamedTuple):
@@ -120,6 +123,9 @@ class SourceClocks:
 
     def _seen(self, partition: Partition, look: Look, now_ms: int) -> _Source:
         before = self._sources.get(partition)
+        if look.has_due_left:
+            clock_ms = None if before is None else before.look.clock_ms
+            return _Source(Look(look.offset, clock_ms, is_read=False), None)
         if not look.is_read:
             return _Source(look, None)
         if before is None or before.since_ms is None or before.look.offset != look.offset:

@@ -138,8 +138,8 @@ class TakeoverDriver:
                 self.context.crash(CrashPoint.BEFORE_CLAIM)
                 self.membership.failures.policy.claimed(starts)
                 delays_ms = {each: at.delay_ms for each, at in kept.items()}
-                claimed = self.tasks.clocks.claimed(starts, delays_ms)
-                self.steps.inbox.post(ev.TakenOver(self.effect.assignment, claimed))
+                self.tasks.clocks.claimed(starts, delays_ms)
+                self.steps.inbox.post(ev.TakenOver(self.effect.assignment, starts))
             case td.TakeoverFailed(message, exit_code, heuristic):
                 error = DataAtRisk(message)
                 error.exit_code = exit_code

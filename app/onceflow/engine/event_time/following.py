@@ -89,7 +89,7 @@ class Following:
         patience = Patience(self._context.settings.idle_after_ms)
         for topic, partitions in sources.items():
             if partitions:
-                looks = {each: self._looked(each, markers[each], ends) for each in partitions}
+                looks = {p: self._looked(p, markers[p], ends, topic) for p in partitions}
                 known = self._sources.get(topic) or SourceClocks.none()
                 self._sources[topic] = known.looked(looks, now_ms, age_ms, patience)
         for partition, at_ms in own.items():
@@ -112,8 +112,9 @@ class Following:
         return [Partition(name, number) for name in names for number in range(counts[name])]
 
     def _looked(
-        self, partition: Partition, at: CommittedOffset, ends: Mapping[Partition, int]
+        self, partition: Partition, at: CommittedOffset, ends: Mapping[Partition, int], target: str
     ) -> Look:
+        """Return the state of a source partition of the topic ``target``."""
         clock_ms, topic = _clock_ms(at), partition.topic
         may_be_quiet = topic not in self._graph.origins or (
             clock_ms is None and self._is_unused(topic)
@@ -123,7 +124,8 @@ class Following:
             and at.offset is not None
             and self._ends.passed(partition, at.offset) >= ends[partition]
         )
-        return Look(at.offset, clock_ms, is_read)
+        has_due_left = target in self._graph.result_topics and _has_due_left(at)
+        return Look(at.offset, clock_ms, is_read, has_due_left)
 
     def _is_unused(self, topic: str) -> bool:
         """Return whether no source of a topic ever had a record, so that it cannot get a clock."""
@@ -167,6 +169,10 @@ class Following:
         """Return the source that the partitions of a topic wait for, else ``known``."""
         sources = self._sources.get(topic)
         return known if sources is None else sources.awaited()
+
+
+def _has_due_left(at: CommittedOffset) -> bool:
+    return at.marker is not None and at.marker.clock is not None and at.marker.clock.has_due_left
 
 
 def _clock_ms(at: CommittedOffset) -> int | None:

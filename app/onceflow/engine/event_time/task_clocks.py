@@ -13,8 +13,6 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from msgspec import structs
-
 from onceflow.decisions.clocks import (
     Feeds,
     InputClock,
@@ -202,15 +200,10 @@ class TaskClocks(EndsWithEpoch):
 
     def claimed(
         self, starts: Mapping[Partition, Start], delays_ms: Mapping[Partition, int | None]
-    ) -> dict[Partition, Start]:
-        """Go on with the clocks in the markers of these partitions.
-
-        Returns:
-            The starts, with the clocks that their claim is to commit.
-        """
-        claimed = dict(starts)
+    ) -> None:
+        """Go on with the clocks in the markers of these partitions."""
         if not self._context.has_event_time:
-            return claimed
+            return
         self._settle()
         for partition, start in starts.items():
             if partition.topic.endswith(LEADER_SUFFIX):
@@ -219,16 +212,15 @@ class TaskClocks(EndsWithEpoch):
             age_ms, delay_ms = 0, delays_ms.get(partition)
             if at_ms is not None:
                 age_ms = self.age_ms(at_ms)
-                claimed[partition] = structs.replace(start, clock=MarkerClock(at_ms))
             task = self._task(partition)
             if task is not None:
+                task.has_marked_due |= start.clock is not None and start.clock.has_due_left
                 if task.is_running:
                     self._context.joined_topics.add(partition.topic)
                 restored = InputClock.restored(at_ms, age_ms, delay_ms)
                 inputs = {**task.clock.inputs, partition: restored}
                 task.clock = replace(task.clock, inputs=inputs)
         self._graph.find_causes()  # before anything is sent
-        return claimed
 
     def leave(self, partitions: frozenset[Partition]) -> None:
         """Forget the clocks of partitions that leave while their task stays, as it never had them.
@@ -270,10 +262,13 @@ class TaskClocks(EndsWithEpoch):
                 dues = None if self.closing is None else self.dues(task)
                 if self.closing is not None and dues is not None:
                     # No further than to the last stored row: later runs go on from there.
-                    after = after.raised(min(self.closing.until_ms, dues.last_ms), feeds)
+                    after = after.raised(
+                        {each: min(self.closing.until_ms_of(each), dues.last_ms) for each in feeds}
+                    )
                 task.pending = after
         self._note_moved()
-        self._is_due = self._find_due() or self._is_renewal_due(now_ms, bound_ms)
+        is_marked = any(task.has_marked_due for task in self.pending())
+        self._is_due = self._find_due() or is_marked or self._is_renewal_due(now_ms, bound_ms)
 
     @property
     def read_ms(self) -> int:
@@ -407,6 +402,8 @@ class TaskClocks(EndsWithEpoch):
         del ended
         if self._is_pending:
             self._committed_ms, self._has_moved = self.process_ms(), False
+            for task in self.pending():
+                task.has_marked_due = task.has_due_left
             self._searched.clear()
             self._settle()
 

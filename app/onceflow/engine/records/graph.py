@@ -175,6 +175,42 @@ class Graph:
         causes = {topic: each.topics for topic, each in self.find_causes().items()}
         return _upstream(topics, causes, self.origins)
 
+    def downstream(self, source: Any) -> set[str]:
+        """Return the topics that the results of a table or aggregate can reach, by any path."""
+        steps = [({name for name, _ in found}, {topic}) for topic, found in self._sent().items()]
+        steps += [(sources, {topic}) for topic, sources in self.origins.items()]
+        steps += [({*self.feeds(e)}, self._results_of(e, set())) for e in self._context.sources()]
+        targets: dict[str, set[str]] = {}
+        for sources, topics in steps:
+            for name in sources:
+                targets.setdefault(name, set()).update(topics)
+        return _upstream(self._results_of(source, set()), targets)  # the edges are reversed
+
+    def _results_of(self, source: Any, seen: set[int]) -> set[str]:
+        """Return the topics that get the results of closed windows, also through other tables."""
+        seen.add(id(source))
+        if source in self._context.aggregates:
+            return {
+                each for each in self._context.partition_counts if source.sends_results_to({each})
+            }
+        if is_ours(source.callback_function):
+            return set()
+        reached = self._reach([source.callback_function])
+        found: set[str] = set()
+        for each in source.mentioned.objects if reached is None else reached:
+            if id(each) not in seen and any(each is other for other in self._context.sources()):
+                found |= self._results_of(each, seen)
+            found.update(topic_names(each.channel if isinstance(each, AgentT) else each))
+        return found
+
+    @cached_property
+    def result_topics(self) -> frozenset[str]:
+        """The topics to which callbacks of windows, sessions and timers send, including joins'."""
+        tables = [each for each in self._context.tables() if each.follows_clock]
+        return frozenset[str]().union(
+            *(self._results_of(each, set()) for each in tables), *map(callback_sends, tables)
+        )
+
     def _renew(self) -> None:
         """Forget what was found while Kafka had not yet described all topics."""
         count = len(self._context.partition_counts)

@@ -5,7 +5,8 @@ and when its rows are in the sinks. Then all windows, sessions and timers that a
 
 Their results may go to topics that the application reads. Mostly the agents there only pass them
 on, for example to sinks, and then everything can close at once. But a table that counts these
-results, and closes windows as well, has to wait for them. `Counting` finds such tables.
+results, and closes windows as well, has to wait for them. `Counting` finds such tables, and
+`ChainedTables` keeps their watermarks behind those of the tables that they wait for.
 
 One worker closes all. Several would have to agree on each step, because windows close in the order
 of event time over all partitions. So the others leave when all is read, and the first one restores
@@ -22,12 +23,14 @@ from typing import TYPE_CHECKING, Any, cast
 
 from faust.types import AgentT, TopicT
 
+from onceflow.decisions.clocks import Feeds
 from onceflow.decisions.ending import EACH_SECOND, Closing, Closings, ReadingOn, RunUntil
 from onceflow.decisions.grace import GraceWindows
 from onceflow.engine.clients.log_ends import LogEnds
 from onceflow.engine.event_time.session_table import SessionPartition
 from onceflow.engine.records.agent_inspection import topic_names
 from onceflow.engine.records.graph import is_ours
+from onceflow.engine.runtime.chained_tables import ChainedTables
 from onceflow.engine.tables.aggregate import WindowedAggregate
 from onceflow.engine.tables.join_table import JoinTable
 from onceflow.engine.tables.versioned_table import VersionedTable
@@ -223,11 +226,14 @@ class BoundedRun:
         """Close everything, while this worker has all partitions from the beginning to the end."""
         is_whole = False
         while not is_whole:
-            while elsewhere := self._elsewhere():
-                await self._wait({f"{p.topic}[{p.number}] at another worker": 1 for p in elsewhere})
+            await self._wait_for_all_partitions()
             await self._read()  # records that came while other workers left
             await self._close_what_is_here()
             is_whole = not self._elsewhere()
+
+    async def _wait_for_all_partitions(self) -> None:
+        while elsewhere := self._elsewhere():
+            await self._wait({f"{p.topic}[{p.number}] at another worker": 1 for p in elsewhere})
 
     def _elsewhere(self) -> frozenset[Partition]:
         """Return the partitions that other workers still have, or that are being taken over."""
@@ -257,17 +263,42 @@ class BoundedRun:
                 await self._read()
             is_read = last is None
             last_ms = max(last.last_ms, self._last_session_ms()) if last else 0
+            await self._wait_for_all_partitions()
+            chained = ChainedTables(runtime)
             while last and (dues := clocks.dues(*clocks.timed())) and dues.first_ms <= last_ms:
-                runtime.produced.clear()
                 own = runtime.partition_counts.keys()
                 awaited = counting.awaited(own if is_fed else own - runtime.graph.origins.keys())
-                closing = clocks.closing = _closing_to(runtime, dues.last_ms, awaited)
-                while (dues := clocks.dues(*clocks.timed())) and dues.first_ms <= closing.until_ms:
+                closing = Closing(dues.last_ms, awaited, await self._limits_ms(chained, awaited))
+                runtime.produced.clear()
+                _stop_at_aggregates(closing, chained)
+                clocks.closing = closing
+                while any(at_ms <= closing.until_ms_of(f) for _, f, at_ms in chained.first_dues()):
                     await self._wait(self._unclosed(dues.last_ms))
                 is_fed = is_fed or self._feeds_itself()
                 if runtime.produced & awaited.keys():
                     await self._read(awaited)
         await self._read()
+
+    async def _limits_ms(
+        self, chained: ChainedTables, awaited: Collection[str]
+    ) -> dict[Feeds, int]:
+        """Process the results that are in flight; return how far downstream tables may advance.
+
+        Windows may still be closing while the results are read, and each result may open a window
+        in the next table of a chain. So the limits from before the last read apply as well.
+        """
+        if not chained.exist or not awaited:
+            return {}
+        runtime, before = self._runtime, dict[Feeds, int]()
+        for _ in runtime.partition_counts:  # No chain has more topics.
+            before = chained.limits_ms()
+            runtime.produced.clear()
+            await self._read(awaited)
+            await self._wait_for_all_partitions()  # A missing upstream task would set no limit.
+            if runtime.produced.isdisjoint(awaited):
+                break
+        after = chained.limits_ms()
+        return before | {each: min(at_ms, before.get(each, at_ms)) for each, at_ms in after.items()}
 
     def _last_session_ms(self) -> int:
         """Return the time at which all sessions of the records that were read are over.
@@ -339,22 +370,11 @@ class BoundedRun:
         await asyncio.sleep(LOOK_S)
 
 
-def _closing_to(
-    runtime: Parts, last_ms: int, awaited: Mapping[str, frozenset[Closings]]
-) -> Closing:
-    """Return up to when everything can be closed next; ``awaited`` as in `Closing`.
+def _stop_at_aggregates(closing: Closing, chained: ChainedTables) -> None:
+    """Let a step end after the first results that an aggregate sends to an awaited topic.
 
-    Aggregates send their results together when the epoch ends, so that closing goes no further than
-    to the first of them.
+    Aggregates send all results together when the epoch ends, too late to shorten the step.
     """
-    bound_ms = runtime.tasks.clocks.wall_ms() + runtime.settings.clock_ahead_ms
-    firsts_ms = [
-        moment.before_next(found.first_ms)
-        for topic, moments in awaited.items()
-        for each in runtime.aggregates
-        if each.follows_clock and each.sends_results_to({topic})
-        for part in each.parts.values()
-        if (found := part.dues(bound_ms)) is not None
-        for moment in moments
-    ]
-    return Closing(min([last_ms, *firsts_ms]), awaited)
+    for table, feeds, first_ms in chained.first_dues():
+        if isinstance(table, WindowedAggregate) and first_ms <= closing.until_ms_of(feeds):
+            closing.called(first_ms, [e for e in closing.awaited if table.sends_results_to({e})])

@@ -29,6 +29,8 @@ class Task:
         noted: how far its tables are by the last notes about the past, see `commit.moments`.
         read: ``pending`` by the records alone, at the end of a bounded run.
         has_due_left: whether the last epoch left windows that are due to the next one.
+        has_marked_due: whether its committed markers say so. Downstream tables wait until a commit
+            clears that flag, so one is needed even if nothing turns out to be due.
     """
 
     id: TaskId
@@ -42,6 +44,7 @@ class Task:
     noted: Mapping[frozenset[str], int] = field(default_factory=dict["frozenset[str]", "int"])
     read: TaskClock = field(default_factory=TaskClock)
     has_due_left: bool = False
+    has_marked_due: bool = False
 
 
 OpenTasks: TypeAlias = dict[TaskId, Task]

@@ -192,9 +192,9 @@ def test_a_followed_partition_is_as_far_as_its_sources():
 
 def test_tables_are_raised_together_and_lowered_to_what_was_read():
     read = TaskClock({}, {BOTH: 50_000})
-    raised = read.raised(80_000, [BOTH, frozenset({"clicks"})])
+    raised = read.raised({BOTH: 80_000, frozenset({"clicks"}): 80_000})
     assert set(raised.reached.values()) == {80_000}
-    assert raised.raised(70_000, [BOTH]).reached == {BOTH: 80_000}
+    assert raised.raised({BOTH: 70_000}).reached == {BOTH: 80_000}
     assert raised.lowered(60_000, read).clock_ms == 60_000
     assert raised.lowered(40_000, read).reached == {BOTH: 50_000, frozenset({"clicks"}): 40_000}
 
