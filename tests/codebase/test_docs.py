@@ -70,7 +70,7 @@ def test_a_variable_that_nobody_reads_is_recognised():
 
 
 def test_headers_of_dead_letters_are_those_of_the_guide():
-    text = guide("failures.md").partition("| header | content |")[2].partition("\n#")[0]
+    text = guide("error-handling.md").partition("| header | content |")[2].partition("\n#")[0]
     assert set(re.findall(r"`(onceflow-[a-z]+)`", text)) == set(HEADERS)
 
 

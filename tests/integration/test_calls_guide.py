@@ -12,7 +12,7 @@ from psycopg import AsyncConnection
 from codebase.sources import ROOT
 from onceflow.testing import TopologyDriver
 
-BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "app/docs/calls.md").read_text(), re.DOTALL)
+BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "app/docs/async-io.md").read_text(), re.DOTALL)
 ORDERS = [{"customer": customer, "amount": n} for n, customer in enumerate("abcab")]
 
 
