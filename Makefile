@@ -135,4 +135,4 @@ bench-consensus: $(DEVELOPING) ## the replicated group against etcd, the same wa
 
 clean: ## remove the environment, caches and local data
 	rm -rf $(VENV) .cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis dist build data
-	find app consensus tests -name __pycache__ -type d -prune -exec rm -rf {} +
+	find app consensus examples tests -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -21,7 +21,7 @@ from harness.prerequisites import find
 from harness.topics import produce
 from shop_check.judge import judged, records_of
 
-SHOP = TESTS.parent / "app" / "docs" / "examples" / "shop"
+SHOP = TESTS.parent / "examples" / "shop"
 COMMAND = ("-c", "from onceflow.cli import main; main()", "worker", "shop:app", "--until-end")
 
 

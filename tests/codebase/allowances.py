@@ -11,6 +11,7 @@ TOP_LEVEL = {
     "consensus",
     "tests",
     "docker",
+    "examples",
     "Makefile",
     "README.md",
     "LICENSE",

@@ -218,7 +218,7 @@ def around() -> Iterator[str]:
 
 def offered(found: Surface) -> Surface:
     """Without what only the engine uses: guides and Faust name what a program calls or imports."""
-    paths = (ROOT / "app" / "docs").rglob("*")
+    paths = [*(ROOT / "app" / "docs").rglob("*"), *(ROOT / "examples").rglob("*")]
     guides = "\n".join(each.read_text("utf-8") for each in paths if each.suffix in {".md", ".py"})
     named = set(re.findall(r"[.`](\w+)", guides)).union(*map(dir, FAUST)) - FOR_THE_ENGINE
 

@@ -20,7 +20,7 @@ from harness.certificates import Authority
 from harness.row_clients import HEADERS, TOKEN, free_ports
 from harness.waiting import until
 
-EXAMPLE = Path(__file__).parents[2] / "app/docs/examples/balance"
+EXAMPLE = Path(__file__).parents[2] / "examples/balance"
 VIEW = """
 
 @app.page("/balance/{name}")

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.kafka, pytest.mark.long]
 
 
 def test_a_day_is_taken_in_by_the_commands_of_the_guide(tmp_path, kafka, postgres_place):
-    directory = shutil.copytree(DOCS / "examples/shop", tmp_path / "shop")
+    directory = shutil.copytree(DOCS.parents[1] / "examples/shop", tmp_path / "shop")
     environ = {
         **os.environ,
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",

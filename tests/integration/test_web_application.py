@@ -19,7 +19,7 @@ from onceflow.localkafka import LocalKafka
 
 pytestmark = pytest.mark.kafka
 
-EXAMPLE = Path(__file__).parents[2] / "app/docs/examples/balance"
+EXAMPLE = Path(__file__).parents[2] / "examples/balance"
 AWAY_S = 20
 """Longer than a worker waits for any call of the Kafka client."""
 

@@ -27,7 +27,7 @@ from onceflow.decisions.grace import LATE_WINDOWS_HEADER
 from onceflow.supervisor.hosting import hosted_group, in_directory
 
 TESTS = Path(__file__).resolve().parents[1]
-EXAMPLES = TESTS.parent / "app" / "docs" / "examples"
+EXAMPLES = TESTS.parent / "examples"
 KILLS = (CrashPoint.AFTER_PRODUCE, CrashPoint.BEFORE_COMMIT, CrashPoint.AFTER_COMMIT)
 """Where a worker is killed in turn, each time in its third epoch: before, at and after the
 decision."""
