@@ -37,7 +37,7 @@ export PATH := $(PATH):$(HOME)/.cache/onceflow/programs/bin
 PREREQUISITES = PYTHONPATH=tests $(BIN)/python -m harness.prerequisites
 
 .PHONY: help setup develop programs maven check test long run faults sim nexmark bench \
-	bench-consensus clean
+	bench-consensus docs reference clean
 
 help: ## show this help
 	@awk 'BEGIN { FS = ":.*## " } /^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' \
@@ -132,6 +132,12 @@ bench: programs $(DEVELOPING) ## side-by-side benchmarks: a table, and JSON line
 
 bench-consensus: $(DEVELOPING) ## the replicated group against etcd, the same way; ARGS=--quick as well
 	$(BIN)/python tests/bench_consensus $(ARGS)
+
+reference: $(DEVELOPING) ## regenerate app/docs/reference from the code; ARGS=api for one generator
+	PYTHONPATH=tests $(BIN)/python -m reference $(ARGS)
+
+docs: $(DEVELOPING) ## build the manual as a searchable site in build/site; warnings are errors
+	$(BIN)/mkdocs build --strict $(ARGS)
 
 clean: ## remove the environment, caches and local data
 	rm -rf $(VENV) .cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis dist build data
