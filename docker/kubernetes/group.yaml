@@ -47,7 +47,7 @@ spec:
               labelSelector: { matchLabels: *labels }
       containers:
         - name: member
-          image: registry.example.org/onceflow:0.1.0
+          image: registry.example.org/onceflow:0.2.0
           args:
             - meta
             - serve
