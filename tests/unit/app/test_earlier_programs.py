@@ -1,4 +1,4 @@
-"""Programs of earlier versions find what `earlier-versions.md` says, and its changes do."""
+"""Programs of earlier versions find what `CHANGELOG.md` says, and its changes do."""
 
 from __future__ import annotations
 
