@@ -1,7 +1,34 @@
-"""onceflow makes Faust exactly-once, and fast: the public API, nothing else.
+"""onceflow is a stateful stream processor for Apache Kafka with exactly-once guarantees.
 
-Names are resolved when they are first used, so that importing a pure part of the package (the
-decisions, the stores) does not load Faust.
+An application (`App`) declares topics, tables and agents. An agent is an `async` function that
+processes the records of a topic. A worker commits the agent's output records, table updates and
+input offsets in one Kafka transaction, so crashes and rebalances neither lose nor duplicate
+results. The API extends that of Faust.
+
+Run an application with `onceflow worker shop:app`. The package `onceflow.sinks` writes results to
+databases and files, `onceflow.testing` runs an application without a broker, and `onceflow.errors`
+defines the exceptions.
+
+Example:
+    ```python
+    import onceflow
+
+    app = onceflow.App("shop", broker="onceflow://localhost:9092")
+    orders = app.topic("orders", key_type=str, value_serializer="json")
+    totals = app.topic("totals", key_type=str, value_type=int)
+    spent = app.Table("spent", default=int)
+
+
+    @app.agent(orders)
+    async def add(stream):
+        async for customer, order in stream.items():
+            spent[customer] += order["cents"]
+            await totals.send(key=customer, value=spent[customer])
+    ```
+
+Internal:
+    Names are imported on first use, so that importing a pure part of the package does not load
+    Faust.
 """
 
 from __future__ import annotations

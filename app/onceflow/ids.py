@@ -35,7 +35,12 @@ POSITIONS_SUFFIX = "-onceflow-positions"
 
 
 class BranchId(NamedTuple):
-    """Names the branches of one commit epoch, of which each two-phase sink has one. Ordered."""
+    """Identifies a prepared transaction in a two-phase sink.
+
+    Args:
+        incarnation: The id of the worker instance (one start of a worker process), a string.
+        commit_epoch: The number of that instance's commit attempt, an increasing integer.
+    """
 
     incarnation: Incarnation
     commit_epoch: CommitEpoch

@@ -62,9 +62,15 @@ BANNED: dict[str, tuple[set[str], str]] = {
 
 def too_long_modules(modules: tuple[Module, ...], lines_max: int) -> Iterator[str]:
     for module in modules:
-        lines = module.text.count("\n")
+        lines = module.text.count("\n") - sum(map(argument_documentation, nodes(module)))
         if lines > lines_max:
             yield f"{module.path}: {lines} lines, at most {lines_max}"
+
+
+def argument_documentation(node: ast.AST) -> int:
+    """Lines of a docstring with ``Args:``. They are exempt: the API reference is made of them."""
+    docstring = ast.get_docstring(node) if isinstance(node, FunctionNode | ast.ClassDef) else None
+    return len(docstring.splitlines()) if docstring and "\nArgs:\n" in docstring else 0
 
 
 def oversized(function: Function) -> Iterator[str]:

@@ -27,18 +27,42 @@ OFFSET_COLUMN, TIMESTAMP_COLUMN = "_offset", "_timestamp"
 
 
 class RecordBatch:
-    """Consecutive records of one partition, oldest first, one list per column.
+    """Consecutive records of one partition, in offset order, with one list per column.
 
-    Attributes:
-        topic: where the records come from.
-        partition: its number.
-        keys: as delivered; None where a record has no key.
-        values: as delivered; None is a tombstone.
-        offsets: ascending, not always consecutive (compaction and transactions leave gaps).
-        timestamps: milliseconds since 1970, UTC.
-        headers: per record a list of (name, value) or None; None if no record has headers.
-        schema: the schema by which ``to_arrow`` decodes the values if no other is given, or a
-            function that returns the fields of their record class; None: the values stay bytes.
+    `Stream.batches` yields these objects. `len(batch)` is the number of records, and `batch[a:b]`
+    is a smaller batch. Each constructor argument is also an attribute.
+
+    Args:
+        topic: The name of the source topic.
+        partition: The number of the source partition.
+        keys: The encoded keys, with None for a record without a key.
+        values: The encoded values, with None for a tombstone.
+        offsets: The offsets. They ascend, with gaps where Kafka has compacted records or written
+            transaction markers.
+        timestamps: The timestamps, in milliseconds since the Unix epoch.
+        headers: For each record, a list of `(name, value)` pairs or None. The whole column is None
+            if no record has headers.
+        schema: The default schema of `to_arrow`, or a function that derives it from the topic's
+            model.
+
+    Example:
+        ```python
+        import onceflow
+        import pyarrow
+
+        app = onceflow.App("shop")
+        schema = pyarrow.schema({"cents": pyarrow.int64()})
+        sums = app.topic("sums", value_type=int)
+
+
+        @app.agent(app.topic("orders", key_type=bytes, value_type=bytes))
+        async def add(stream):
+            async for batch in stream.batches():
+                cents = batch.to_arrow(schema)["cents"]
+                await sums.send(value=cents.sum().as_py())
+        ```
+
+    Internal:
         read: reads a value that is no JSON into a mapping, or raises ValueError; None for JSON.
         halves: returns what `sides` does; None if the records are no pairs.
     """
@@ -108,9 +132,12 @@ class RecordBatch:
         return f"<RecordBatch {self.topic}[{self.partition}] {len(self)} records, {span}>"
 
     def sides(self) -> tuple[RecordBatch, RecordBatch]:
-        """Return the left and the right records of a join's pairs, as two batches of equal length.
+        """Split a batch of join results into two batches of equal length, left and right.
 
-        A value is None where a record has no partner.
+        In an outer join, the value on the missing side of an unmatched record is None.
+
+        Raises:
+            ConfigError: The batch does not come from `App.join`.
         """
         if self.halves is None:
             raise ConfigError(
@@ -126,26 +153,25 @@ class RecordBatch:
     def to_arrow(
         self, schema: ArrowSchema | None = None, *, keys: ArrowType | ArrowSchema | None = None
     ) -> ArrowBatch:
-        """Decode the batch into Arrow columns.
+        """Decode the batch into Apache Arrow columns, for Polars, DuckDB or pandas.
 
         Args:
-            schema: a ``pyarrow.Schema`` of the fields to take from values that are JSON objects;
-                fields that it does not name are skipped. A field may be absent or null only if
-                the schema says ``nullable`` (Arrow's default); a value of another type is an
-                error in any case. Without it the batch's own schema is used, which the engine
-                derives from the topic's record class; without either the values stay bytes.
-            keys: how to decode keys: None leaves them bytes, ``pyarrow.string()`` reads UTF-8, any
-                other type reads JSON, a schema reads JSON objects into one struct column. A
-                record without a key has a null there.
+            schema: A `pyarrow.Schema` with the fields to extract from the values. Other fields are
+                skipped. A field may be missing or null only if it is nullable, which is Arrow's
+                default. None uses the fields of the topic's `faust.Record` model; without a model,
+                the values stay bytes.
+            keys: How to decode the keys. None leaves them as bytes, `pyarrow.string()` decodes
+                UTF-8, any other type decodes JSON, and a schema decodes JSON objects into one
+                struct column. A missing key is null.
 
         Returns:
-            a ``pyarrow.RecordBatch`` with the columns ``_key``, ``_offset`` (int64), ``_timestamp``
-            (milliseconds, UTC), and one per field of the schema (or ``_value``, binary). polars,
-            DuckDB and pandas read numbers, times and offsets in place.
+            A `pyarrow.RecordBatch` with the columns `_key`, `_offset` (int64) and `_timestamp`
+            (milliseconds, UTC), followed by one column per field. Without a schema, the last column
+            is `_value` (binary).
 
         Raises:
-            ColumnDecodeError: names the first record that does not decode. Reaction: let it out of
-                the agent, whose ``on_error`` decides; nothing of the batch took effect.
+            ColumnDecodeError: A record cannot be decoded. Do not catch this error: the agent's
+                error policy then applies to that record alone.
         """
         record: RecordFields | None = None
         if schema is None:

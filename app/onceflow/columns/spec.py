@@ -119,13 +119,20 @@ class AggregateSpec:
 
 @dataclass(frozen=True)
 class ChangedWindows:
-    """Windows that an epoch changed, at least one, as columns; what an output function is given.
+    """The windows that a `WindowedAggregate` is about to emit, as columns.
+
+    The `keys` and `values` functions of an `Output` receive this object. It holds at least one
+    window, and `len(windows)` is the number of windows.
 
     Attributes:
-        keys: the group's key per window.
+        keys: The grouping key of each window, as bytes.
+        starts_ms: The start of each window, as an Arrow int64 column.
+        ends_ms: The end of each session, or None for windows of a fixed size.
+        numbers: A dict from the name of each aggregate to a list with one number per window.
+        aggregates: The same numbers as Arrow columns, of type int64 or float64.
+
+    Internal:
         runs: (start, first row, row after the last) of each run of windows with equal starts.
-        numbers: a list of integers, or of floats, per aggregate of the spec.
-        ends_ms: the ends of sessions; None for windows, which are of one length.
     """
 
     keys: list[bytes]
@@ -148,7 +155,10 @@ class ChangedWindows:
         return {name: pa.array(numbers) for name, numbers in self.numbers.items()}
 
     def to_arrow(self) -> ArrowTable:
-        """Give a ``pyarrow.Table``: ``key``, ``start_ms``, ``end_ms`` of sessions, aggregates."""
+        """Return a `pyarrow.Table` with one row per window.
+
+        Its columns are `key`, `start_ms`, for sessions `end_ms`, and the aggregates.
+        """
         columns = {"key": pa.array(self.keys, pa.binary()), "start_ms": self.starts_ms}
         if self.ends_ms is not None:
             columns["end_ms"] = pa.array(self.ends_ms, pa.int64())

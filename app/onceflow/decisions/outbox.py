@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 
 class Progress(NamedTuple):
-    """What a target stores about one partition of an outbox topic.
+    """The progress row that an outbox sink stores for one partition of its outbox topic.
 
-    Attributes:
-        topic_id: of the topic that the rows came from; a topic that is made again has another one.
-        offset: the next to be applied; everything below it is in the target.
+    Args:
+        topic_id: The Kafka id of the outbox topic. It changes if the topic is recreated.
+        offset: The next offset to apply. All earlier messages are in the target.
     """
 
     topic_id: str

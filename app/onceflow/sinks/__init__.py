@@ -1,6 +1,30 @@
-"""Sinks: rows in foreign systems that match the stream exactly.
+"""Sinks write the values that an agent yields to databases and files, exactly once.
 
-Names are resolved when they are first used, so that only programs that use a driver load it.
+`PostgreSQL`, `MySQL` and `Files` use two-phase commit. `SQLite`, and `PostgreSQL` with
+`delivery="outbox"`, use a transactional outbox in Kafka. An agent may yield a dict, a
+`faust.Record`, a dataclass, a list of these, or an Arrow table or record batch. To write a custom
+sink, subclass `Participant` or `OutboxSink`.
+
+Example:
+    ```python
+    import onceflow
+    from onceflow.sinks import Delete, PostgreSQL
+
+    app = onceflow.App("shop")
+    latest = PostgreSQL("host=db dbname=shop", table="latest", key=["customer"])
+
+
+    @app.agent(app.topic("orders", key_type=str, value_serializer="json"), sink=[latest])
+    async def store(stream):
+        async for customer, order in stream.items():
+            if order is None:
+                yield Delete(customer)
+            else:
+                yield {"customer": customer, "cents": order["cents"]}
+    ```
+
+Internal:
+    Names are imported on first use, so that only programs that use a driver load it.
 """
 
 from __future__ import annotations

@@ -39,24 +39,40 @@ _FORMATS: Final = ("json", "parquet")
 
 
 class Files(Participant):
-    """A two-phase sink that appends rows to files of a directory.
+    """A sink that appends rows to JSON Lines or Parquet files exactly once.
+
+    Committed rows are buffered durably until one of the three `roll_` limits is reached. The sink
+    then publishes a complete file and never modifies it again.
 
     Args:
-        directory: where the files go; made if it does not exist. All workers must see it.
-        format: ``json`` (one object per line) or ``parquet``.
-        schema: columns of Parquet: a ``pyarrow.Schema``, a record class, or a mapping of names to
-            types. JSON takes none.
-        partition_by: column whose value names a directory below, as ``column=value``.
-        roll_rows: a file is made when so many rows wait for one directory,
-        roll_bytes: or so many bytes, before compression,
-        roll_interval_s: or rows have waited so long; 0 makes files at each commit.
-        location: ``shared``, or ``local`` if all workers run on one host, to which the directory
-            is then bound.
-        name: of the participant; by default made of the directory's last name and the format.
-            The names of files begin with it, so several sinks may share a directory.
+        directory: The output directory, which is created if necessary. All workers must see the
+            same directory.
+        format: `"json"` for one JSON object per line, or `"parquet"`.
+        schema: The columns of Parquet files: a `pyarrow.Schema`, a record class, or a dict of names
+            and Python types. JSON output takes no schema.
+        partition_by: A column whose value selects a subdirectory named `column=value` (Hive
+            partitioning). The column is omitted from the files.
+        roll_rows: A file is written when this many rows are buffered for one directory.
+        roll_bytes: A file is written when this many uncompressed bytes are buffered for one
+            directory.
+        roll_interval_s: A file is written when rows have been buffered for this many seconds. With
+            0, every commit writes files.
+        location: `"shared"` for a shared file system, or `"local"` if all workers run on one host.
+            A local directory is then bound to that host.
+        name: The sink's name in the application: 1 to 16 characters from `[a-z0-9_]`, not starting
+            with `_`. None derives it from the directory name and the format. File names start with
+            it, so several sinks can share a directory.
 
     Raises:
-        ConfigError: an argument is wrong.
+        ConfigError: An argument is invalid.
+
+    Example:
+        ```python
+        from onceflow.sinks import Files
+
+        columns = {"day": str, "cents": int}
+        sales = Files("sales", format="parquet", schema=columns, partition_by="day")
+        ```
     """
 
     def __init__(  # noqa: PLR0913 - the settings of a sink, all but the first by name
@@ -99,7 +115,11 @@ class Files(Participant):
         return self._now_open().place
 
     def encode(self, value: object) -> EncodedRows:
-        """Turn a dict, a record, a list of them, or an Arrow table into rows."""
+        """Convert a yielded value to rows in the file format.
+
+        Args:
+            value: A dict, a record, a list of these, or an Arrow table.
+        """
         parts = self._format.parts(value)
         return EncodedRows(
             sum(part.rows for part in parts.values()),
@@ -108,7 +128,11 @@ class Files(Participant):
         )
 
     def open(self, scope: Scope) -> None:
-        """Check the directory, and begin to make files of the rows that wait in it."""
+        """Check the directory, and start writing files from the rows that are buffered in it.
+
+        Args:
+            scope: Identifies the application and its Kafka cluster.
+        """
         if self._opened is not None:
             self._opened.start()
             return
@@ -130,7 +154,12 @@ class Files(Participant):
         self._opened.start()
 
     def prepare(self, branch: BranchId, rows: Sequence[EncodedRows]) -> None:
-        """Store the rows durably, invisible to readers."""
+        """Store rows durably, without making them visible to readers.
+
+        Args:
+            branch: Identifies the prepared transaction.
+            rows: The results of `encode`.
+        """
         opened = self._now_open()
         opened.raise_trouble()
         opened.roller.adopt(branch.incarnation)
@@ -144,7 +173,11 @@ class Files(Participant):
             opened.branches.prepare(branch, segment_chunks(self._format.kind, packed))
 
     def commit(self, branch: BranchId) -> FinishOutcome:
-        """Commit a branch; with ``roll_interval_s=0`` its files are visible at return."""
+        """Commit prepared rows. With `roll_interval_s=0`, their files are visible on return.
+
+        Args:
+            branch: Identifies the prepared transaction.
+        """
         opened = self._now_open()
         with self._being("committed"):
             outcome = opened.branches.commit_branch(branch)
@@ -162,17 +195,25 @@ class Files(Participant):
             return self._now_open().branches.branches()
 
     def marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
-        """Return the marker row of an incarnation; None if it has none."""
+        """Return the marker row of a worker instance, or None if it has none.
+
+        Args:
+            incarnation: The id of the worker instance.
+        """
         with self._being("looked up"):
             return self._now_open().branches.marker_row(incarnation)
 
     def raise_marker(self, incarnation: Incarnation) -> None:
-        """Close the sink to an incarnation; this worker then makes files of its waiting rows."""
+        """Fence a worker instance. This worker then writes the files for its buffered rows.
+
+        Args:
+            incarnation: The id of the worker instance.
+        """
         with self._being("closed to an incarnation"):
             self._now_open().branches.raise_marker(incarnation)
 
     def close(self) -> None:
-        """Make files of the rows that wait, and stop making more by the clock."""
+        """Write the buffered rows to files, and stop the background thread that rolls files."""
         if self._opened is not None:
             self._opened.stop()
 

@@ -35,21 +35,26 @@ _FORM: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """Which application on which Kafka cluster writes: 16 hexadecimal digits.
+    """Identifies an application on a Kafka cluster, so that applications can share a database.
 
-    Rows, branches and marker rows of another scope belong to somebody else, also when they lie in
-    the same database.
+    A sink must not touch the prepared transactions, marker rows or progress rows of another scope.
+
+    Args:
+        scope: 16 hexadecimal digits.
+
+    Attributes:
+        gid_prefix: The prefix of the names of all prepared transactions in this scope.
     """
 
     scope: str
 
     @classmethod
     def of(cls, cluster_id: str, app_id: str) -> Scope:
-        """The scope of an application.
+        """Return the scope of an application.
 
         Args:
-            cluster_id: as Kafka reports it; it changes when a cluster is made anew.
-            app_id: the application's id, which is also its consumer group.
+            cluster_id: The id of the Kafka cluster. It changes if the cluster is recreated.
+            app_id: The application id.
         """
         digest = hashlib.sha256(f"{len(cluster_id)}:{cluster_id}{app_id}".encode())
         return cls(digest.hexdigest()[:16])

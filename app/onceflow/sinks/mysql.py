@@ -46,26 +46,34 @@ _PACKET_RESERVE_BYTES: Final = 65_536
 
 
 class MySQL(Participant):
-    """Writes what an agent yields into a table of MySQL or MariaDB, exactly once.
+    """A sink that writes rows to a MySQL or MariaDB table exactly once, with XA transactions.
 
-    Rows are dicts, records or Arrow data with the table's column names; a column that a row does
-    not have gets its default. Without a key every row is appended. With a key a row replaces the
-    one with the same key, and ``Delete(key)`` deletes it; columns that a row does not have keep
-    their values.
+    The fields of a row are the table's column names. Without `key`, rows are appended, and omitted
+    columns get their defaults. With `key`, rows are upserted, omitted columns keep their stored
+    values, and `Delete` removes a row.
 
     Args:
-        dsn: ``mysql://user:password@host:3306/database``, optionally with ``?ssl_ca=...`` and its
-            like.
-        table: name of an existing InnoDB table, with or without a database.
-        key: columns that identify a row; the table needs a primary key or unique index on exactly
-            these, and no other one.
-        create_table: columns and their SQL types; makes the table if it does not exist, with the
-            key as primary key, and refuses one whose columns have other types.
-        name: names the sink within the application, 1 to 16 of ``[a-z0-9_]``; derived from the
-            table by default. Its branches are found by it, so keep it.
+        dsn: A URL such as `mysql://user:password@host:3306/database`. Its query may set
+            `unix_socket`, `ssl_ca`, `ssl_cert`, `ssl_key` and `ssl_verify_identity`.
+        table: The name of an InnoDB table, optionally with a database.
+        key: The columns that identify a row for upserts. The table needs a primary key or unique
+            index on exactly these columns, and no other unique index that the rows could violate.
+        create_table: A dict of column names and SQL types. The sink creates a missing table, with
+            `key` as the primary key, and rejects an existing table with other column types. With
+            None, the table must exist.
+        name: The sink's name in the application: 1 to 16 characters from `[a-z0-9_]`. None derives
+            it from `table`. Keep it stable, because recovery finds prepared transactions by this
+            name.
 
     Raises:
-        ConfigError: an argument that cannot be meant.
+        ConfigError: An argument is invalid.
+
+    Example:
+        ```python
+        from onceflow.sinks import MySQL
+
+        totals = MySQL("mysql://shop@db:3306/shop", table="totals", key=["customer"])
+        ```
     """
 
     def __init__(

@@ -37,22 +37,26 @@ class OnRefused(StrEnum):
 
 
 class ProgressMoved(ParticipantUnavailable):
-    """The target's progress is not what was expected: another worker applies this partition.
+    """An outbox sink's progress row does not have the expected offset.
 
-    Nothing was applied. Reaction: read the progress again, and go on from there.
+    Another worker is applying the same partition, and this call applied nothing. The worker reads
+    the progress again and continues from there.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class OutboxRun:
-    """Consecutive messages of one partition, to be applied in one local transaction.
+    """Consecutive messages of one outbox partition, to be applied in one local transaction.
 
-    Attributes:
-        expected: the offset in the progress row; None if there must be no row.
-        next_offset: the offset that the progress row gets.
-        offsets: of the messages.
-        messages: as ``encode`` made them.
-        refusal: why the target refuses the only message; it is then kept aside, not applied.
+    Args:
+        number: The partition number.
+        topic_id: The Kafka id of the outbox topic, to be stored in the progress row.
+        expected: The offset that the progress row must have, or None if the row must not exist.
+        next_offset: The new offset of the progress row.
+        offsets: The offsets of the messages.
+        messages: The messages, as `OutboxSink.encode` produced them.
+        refusal: If set, the reason why the target rejected the run's only message. The sink must
+            store that message with the rejected messages instead of applying it.
     """
 
     number: int
@@ -77,7 +81,11 @@ class OutboxRun:
         )
 
     def part(self, places: range) -> Self:
-        """Return the messages at these consecutive places as a run of their own."""
+        """Return a run with some of these messages.
+
+        Args:
+            places: A consecutive range of indexes into `messages`.
+        """
         stop = places.stop
         is_last = stop == len(self.offsets)
         return replace(
@@ -89,12 +97,24 @@ class OutboxRun:
         )
 
     def kept_aside(self, refusal: str) -> Self:
-        """Return this run of one refused message as a run that only keeps the message aside."""
+        """Return a copy of this single-message run that stores the message as rejected.
+
+        Args:
+            refusal: The reason for the rejection.
+        """
         return replace(self, refusal=refusal)
 
 
 class RefusedMessage(NamedTuple):
-    """A message that the target refused, as its table ``onceflow_refused`` has it."""
+    """An outbox message that the target rejected, as stored in the table `onceflow_refused`.
+
+    Args:
+        topic_id: The Kafka id of the outbox topic.
+        number: The partition number.
+        offset: The offset of the message.
+        error: The reason for the rejection.
+        message: The message itself.
+    """
 
     topic_id: str
     number: int
@@ -109,19 +129,25 @@ class RefusedMessage(NamedTuple):
 
 
 class OutboxSink(ABC):
-    """A sink whose rows travel through Kafka. Write one by implementing every method.
+    """The base class of sinks that use a transactional outbox.
 
-    All calls block, and all but ``encode`` come from one thread. Each is bounded by
-    ``PREPARE_S_MAX``; past it, or when the target does not answer, they raise
-    ParticipantUnavailable, and the caller begins anew with ``progress``. A call after a lost
-    connection connects again by itself.
+    Yielded values are encoded as messages and committed to the topic `<app id>-<name>-outbox`. A
+    worker then applies them to the target system. Each local transaction of the target also
+    advances a progress row with a compare-and-set, so every message is applied once. A subclass
+    implements every method, and `OutboxContract` tests the implementation.
+
+    All methods are blocking, and all except `encode` are called from one thread. Each must return
+    within 8 seconds (`PREPARE_S_MAX` in `onceflow.limits`). After that time, or if the target is
+    unavailable, it must raise `ParticipantUnavailable`; the worker then starts again with
+    `progress`. A call after a lost connection must reconnect.
 
     Attributes:
-        name: 1 to 16 of ``[a-z0-9_]``, unique in the application; names the topic.
-        label: what people call it, such as its table; empty where the name says it.
-        system: the kind of system and the database in it; empty for the name of the class.
-        where: the target, without secrets, for logs.
-        on_error: what happens to rows that the target refuses.
+        name: 1 to 16 characters from `[a-z0-9_]`, unique in the application.
+        label: An optional display name, such as the table name.
+        system: An optional description of the target system. The default is the class name.
+        where: The address of the target for log messages, without secrets.
+        on_error: What happens to rows that the target rejects: `OnRefused.DEAD_LETTER` or
+            `OnRefused.STOP`, from `onceflow.sinks.outbox`.
     """
 
     name: str
@@ -132,85 +158,101 @@ class OutboxSink(ABC):
 
     @abstractmethod
     def encode(self, value: object) -> EncodedRows:
-        """Turn what an agent yielded into messages: ``payload`` is a list of bytes.
+        """Convert a value that an agent yielded to `EncodedRows` with a list of messages (bytes).
 
-        Called on the event loop while the record is processed, and does no I/O. Messages are at
-        most some ``OUTBOX_MESSAGE_BYTES_MAX`` long, unless one row alone is longer.
+        This method runs on the event loop while the input record is being processed. It must not
+        perform I/O. A message should not exceed about 256 KiB, unless a single row is larger.
+
+        Args:
+            value: The yielded value: a dict, a record, a list of these, or Arrow data.
 
         Raises:
-            SerializationError: the value cannot become rows of this sink; the agent's ``on_error``
-                decides about the record.
+            SerializationError: The value cannot be converted. The agent's error policy then applies
+                to the input record.
         """
 
     @abstractmethod
     def open(self, scope: Scope) -> str:
-        """Connect and check everything that could fail later, before any record is taken.
+        """Connect, validate the configuration, and create the tables for progress and rejects.
 
-        Idempotent. Makes the tables of progress and of refused messages.
+        The worker calls this before it processes any record. It must be idempotent.
+
+        Args:
+            scope: Identifies the application and its Kafka cluster.
 
         Returns:
-            The target's identity: random, made with its tables, and kept with them.
+            The target's identity: a random string that is created with these tables and stored in
+            the target.
 
         Raises:
-            ConfigError: rights or the table do not fit; the worker ends with exit code 2.
-            Unreachable: no answer; exit code 3.
+            ConfigError: The permissions or the table are unsuitable. The worker exits with code 2.
+            Unreachable: The target does not respond. The worker exits with code 3.
         """
 
     @abstractmethod
     def progress(self) -> Mapping[int, Progress]:
-        """The progress rows of our scope and this sink's name, by number of the partition.
+        """Return the `Progress` rows with this scope and sink name, by partition number.
 
         Raises:
-            ParticipantUnavailable: try again.
+            ParticipantUnavailable: The target is unavailable. The worker retries.
         """
 
     @abstractmethod
     def write(self, runs: Sequence[OutboxRun]) -> None:
-        """Begin a local transaction with the progress rows and the messages' rows; not visible yet.
+        """Begin a local transaction, and write the messages and the progress rows in it.
 
-        If an earlier ``write`` was not followed by a ``commit``, it is rolled back first. Rows take
-        effect in their order; where rows have a key, the last one of a key wins. After an error
-        nothing of this call is left.
+        An earlier `write` that was not committed must be rolled back first. Rows take effect in
+        order, so the last row of a key wins. After an error, no effect of the call may remain.
+
+        Args:
+            runs: The `OutboxRun` objects to apply.
 
         Raises:
-            RowsRefused: the data is to blame, or is no message at all; its ``culprit`` counts the
-                messages of the run, if one run was given.
-            LaterVersion: a message that only a later version can read; the worker leaves.
-            ProgressMoved: a progress row is not as expected.
-            ParticipantUnavailable: anything else.
+            RowsRefused: The target rejects the data, or a message is malformed. If there is one
+                run, set the error's `culprit` to the index of the message.
+            LaterVersion: A message was written by a newer version. The worker exits.
+            ProgressMoved: A progress row does not have the expected offset, because another worker
+                applies that partition.
+            ParticipantUnavailable: Any other failure.
         """
 
     @abstractmethod
     def commit(self) -> None:
-        """Make what ``write`` wrote visible and durable.
+        """Commit the transaction that `write` began.
 
         Raises:
-            RowsRefused: as ``write``.
-            ParticipantUnavailable: the outcome is unknown; ``progress`` shows it.
+            RowsRefused: The target rejects the data.
+            ParticipantUnavailable: The outcome is unknown. The worker reads it from `progress`.
         """
 
     @abstractmethod
     def untold(self, numbers: AbstractSet[int]) -> list[RefusedMessage]:
-        """Return messages in ``onceflow_refused`` that were not yet sent to the dead letters.
+        """Return rejected messages that have not been copied to the dead-letter queue yet.
 
-        Only of the partitions with these numbers, in the order of partitions and offsets, and at
-        most ``OUTBOX_UNTOLD_MAX``.
+        Args:
+            numbers: The partitions whose messages are wanted.
+
+        Returns:
+            At most 100 `RefusedMessage` objects, ordered by partition and offset.
 
         Raises:
-            ParticipantUnavailable: try again.
+            ParticipantUnavailable: The target is unavailable. The worker retries.
         """
 
     @abstractmethod
     def told(self, messages: Sequence[RefusedMessage]) -> None:
-        """Record that these messages are in the dead letters.
+        """Record that rejected messages have been copied to the dead-letter queue.
+
+        Args:
+            messages: Messages that `untold` returned.
 
         Raises:
-            ParticipantUnavailable: they may be sent to the dead letters a second time.
+            ParticipantUnavailable: The target is unavailable. The messages may be copied again.
         """
 
     @abstractmethod
     def close(self) -> None:
-        """Let go of connections; what was not committed is rolled back. Never raises."""
+        """Roll back uncommitted writes and close all connections. This must never raise."""
 
 
 def on_refused(given: str) -> OnRefused:

@@ -29,7 +29,12 @@ from onceflow.sinks.gid import Scope
 
 
 class Standing(StrEnum):
-    """Whether an incarnation may still prepare in a participant."""
+    """Whether a worker instance may still prepare transactions in a sink.
+
+    Attributes:
+        ACTIVE: The instance may prepare transactions.
+        RAISED: The instance is fenced, because another worker took over its partitions.
+    """
 
     ACTIVE = "active"
     RAISED = "raised"
@@ -37,7 +42,13 @@ class Standing(StrEnum):
 
 
 class FinishOutcome(StrEnum):
-    """What became of a branch that was to be committed."""
+    """The result of `Participant.commit`.
+
+    Attributes:
+        DONE: The transaction is committed, by this call or by an earlier one.
+        MISSING: The transaction is neither prepared nor recorded in the marker row, for example
+            after a backup was restored. This heuristic outcome needs an operator.
+    """
 
     DONE = "done"
     """It is committed: by this call, or before, as the marker row proves."""
@@ -48,7 +59,12 @@ class FinishOutcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class MarkerRow:
-    """What a participant remembers of one incarnation."""
+    """The row in which a two-phase sink records the last commit of one worker instance.
+
+    Args:
+        commit_epoch: The epoch of the instance's last committed transaction, or 0.
+        raised: The instance's `Standing`.
+    """
 
     commit_epoch: CommitEpoch
     """Of its last committed branch here; 0 for none."""
@@ -56,7 +72,14 @@ class MarkerRow:
 
 
 class EncodedRows(NamedTuple):
-    """The rows of one yield, ready to be sent. A tuple, because one is made for each yield."""
+    """The rows of one yielded value, as a sink's `encode` method returns them.
+
+    Args:
+        rows: The number of rows.
+        size_bytes: Their approximate size. The worker uses it to limit the size of a transaction.
+        payload: The encoded rows, in any form for a `Participant`, or as a list of bytes for an
+            `OutboxSink`.
+    """
 
     rows: int
     """How many rows."""
@@ -67,17 +90,24 @@ class EncodedRows(NamedTuple):
 
 
 class Participant(ABC):
-    """A sink whose rows commit with the epoch. Write one by implementing every method.
+    """The base class of sinks that use two-phase commit.
 
-    All calls block, and all but ``encode`` come from one thread. Each is bounded: ``prepare`` by
-    ``PREPARE_S_MAX``, the others by ``FINISH_S_MAX``; past it, or when the system does not answer,
-    they raise ParticipantUnavailable, and the caller tries again later. A call after a lost
-    connection connects again by itself. Every call but ``prepare`` may be repeated.
+    For each Kafka transaction, the worker calls `prepare`, commits in Kafka, and then calls
+    `commit`. After a crash, the next owner of the partitions uses `branches`, `marker_row` and
+    `raise_marker` to finish what was left prepared. A subclass implements every method, and
+    `ParticipantContract` tests the implementation.
+
+    All methods are blocking, and all except `encode` are called from one thread. `prepare` must
+    return within 8 seconds and the other methods within 10 seconds (`PREPARE_S_MAX` and
+    `FINISH_S_MAX` in `onceflow.limits`). After that time, or if the system is unavailable, they
+    must raise `ParticipantUnavailable`. A call after a lost connection must reconnect. All methods
+    except `prepare` must be idempotent.
 
     Attributes:
-        name: 1 to 16 of ``[a-z0-9_]``, unique in the application, the same in every process.
-        label: what people call it, such as its table; empty where the name says it.
-        system: the kind of system and the database in it; empty for the name of the class.
+        name: 1 to 16 characters from `[a-z0-9_]`. It must be unique in the application and the same
+            in every worker.
+        label: An optional display name, such as the table name.
+        system: An optional description of the external system. The default is the class name.
     """
 
     name: str
@@ -86,90 +116,115 @@ class Participant(ABC):
 
     @abstractmethod
     def encode(self, value: object) -> EncodedRows:
-        """Turn what an agent yielded into rows: a dict, a record, a list of them, Arrow columns.
+        """Convert a value that an agent yielded to `EncodedRows`.
 
-        Called after ``open``, on the event loop while the record is processed, and does no I/O, so
-        that an error has a record to blame.
+        This method runs on the event loop, after `open`, while the input record is being processed.
+        It must not perform I/O.
+
+        Args:
+            value: The yielded value: a dict, a record, a list of these, or Arrow data.
 
         Raises:
-            SerializationError: the value cannot become rows of this sink; the agent's ``on_error``
-                decides about the record.
+            SerializationError: The value cannot be converted. The agent's error policy then applies
+                to the input record.
         """
 
     @abstractmethod
     def open(self, scope: Scope) -> None:
-        """Connect and check everything that could fail later, before any record is taken.
+        """Connect, validate the configuration, and create the table of marker rows.
 
-        Idempotent. Makes the marker table (or what stands for it).
+        The worker calls this before it processes any record. Check everything here that could make
+        later calls fail.
+
+        Args:
+            scope: Identifies the application and its Kafka cluster. Store it with every prepared
+                transaction and marker row.
 
         Raises:
-            ConfigError: settings of the server, rights, or the table do not fit; the worker ends
-                with exit code 2.
-            Unreachable: no answer; exit code 3.
+            ConfigError: The server's settings, the permissions or the table are unsuitable. The
+                worker exits with code 2.
+            Unreachable: The system does not respond. The worker exits with code 3.
         """
 
     @abstractmethod
     def prepare(self, branch: BranchId, rows: Sequence[EncodedRows]) -> None:
-        """Write the rows and the marker row, then prepare; durable at return, and not yet visible.
+        """Write the rows and the marker row in one transaction, and prepare that transaction.
 
-        Rows take effect in their order; where rows have a key, the last one of a key wins. With
-        no rows the marker row alone is written.
+        On return, the writes must be durable but not yet visible. Rows take effect in order, so the
+        last row of a key wins.
+
+        Args:
+            branch: Identifies the prepared transaction.
+            rows: The results of `encode`. If the sequence is empty, only the marker row is written.
 
         Raises:
-            RowsRefused: the data is to blame; nothing is prepared.
-            Superseded: the marker row was raised, or shows this epoch or a later one; nothing is
-                prepared. The worker starts again as a new incarnation.
-            ParticipantUnavailable: anything else. The outcome is unknown: the branch may exist, and
-                be listed later.
+            RowsRefused: The system rejects the data. Nothing is prepared.
+            Superseded: The worker instance is fenced, or its marker row already shows this epoch or
+                a later one. Nothing is prepared, and the worker restarts as a new instance.
+            ParticipantUnavailable: Any other failure. The transaction may or may not be prepared.
         """
 
     @abstractmethod
     def commit(self, branch: BranchId) -> FinishOutcome:
-        """Commit a prepared branch, as often as asked.
+        """Commit a prepared transaction.
 
-        An unknown branch counts as done only if the marker row shows this very commit epoch.
+        Args:
+            branch: Identifies the prepared transaction.
+
+        Returns:
+            `FinishOutcome.DONE` if the transaction was committed now, or if the marker row shows
+            exactly this epoch. Otherwise `FinishOutcome.MISSING`.
 
         Raises:
-            ParticipantUnavailable: not known to be committed; try again.
+            ParticipantUnavailable: The outcome is unknown. The worker retries.
         """
 
     @abstractmethod
     def roll_back(self, branch: BranchId) -> None:
-        """Roll a branch back; one that does not exist is fine.
+        """Roll back a prepared transaction. It is not an error if the transaction does not exist.
+
+        Args:
+            branch: Identifies the prepared transaction.
 
         Raises:
-            ParticipantUnavailable: not known to be gone; try again.
+            ParticipantUnavailable: The outcome is unknown. The worker retries.
         """
 
     @abstractmethod
     def branches(self) -> list[BranchId]:
-        """All prepared branches of our scope and of this participant's name, of any incarnation.
+        """List the prepared transactions with this scope and sink name, of all worker instances.
 
         Raises:
-            ParticipantUnavailable: try again.
+            ParticipantUnavailable: The system is unavailable. The worker retries.
         """
 
     @abstractmethod
     def marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
-        """Return the marker row of an incarnation; None if it never wrote here.
+        """Return the `MarkerRow` of a worker instance, or None if the instance has none.
+
+        Args:
+            incarnation: The id of the worker instance.
 
         Raises:
-            ParticipantUnavailable: try again.
+            ParticipantUnavailable: The system is unavailable. The worker retries.
         """
 
     @abstractmethod
     def raise_marker(self, incarnation: Incarnation) -> None:
-        """Make every later ``prepare`` of that incarnation fail with Superseded, for ever.
+        """Fence a worker instance: make all its later `prepare` calls raise `Superseded`.
 
-        Keeps the row's commit epoch, the proof of commit. A transaction of that incarnation that
-        is still at work and holds the row is ended together with its connection. Branches that
-        are prepared already stay: they are listed again after this.
+        The marker row must keep its epoch, which proves the last commit. If an active transaction
+        of that instance locks the row, end that transaction and its connection. Transactions that
+        are already prepared must remain.
+
+        Args:
+            incarnation: The id of the worker instance.
 
         Raises:
-            ParticipantUnavailable: not known to be raised; also while a prepared branch of that
-                incarnation holds the row. Finish that one first, then try again.
+            ParticipantUnavailable: The outcome is unknown, or a prepared transaction of that
+                instance locks the row. The worker finishes that transaction and retries.
         """
 
     @abstractmethod
     def close(self) -> None:
-        """Let go of connections. Prepared branches stay. Never raises for a dead connection."""
+        """Close all connections and keep prepared transactions. A dead connection is no error."""

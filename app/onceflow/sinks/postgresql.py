@@ -38,29 +38,44 @@ _T = TypeVar("_T")
 
 
 class PostgreSQL(Participant):
-    """Writes what an agent yields into a table, exactly once.
+    """A sink that writes rows to a PostgreSQL table exactly once.
 
-    Rows are dicts, records or Arrow data with the table's column names; a column that a row does
-    not have gets its default. Without a key every row is appended. With a key a row replaces the
-    one with the same key, and ``Delete(key)`` deletes it; columns that a row does not have keep
-    their values.
+    The fields of a row are the table's column names. Without `key`, rows are appended, and omitted
+    columns get their defaults. With `key`, rows are upserted, omitted columns keep their stored
+    values, and `Delete` removes a row.
 
     Args:
-        dsn: libpq's connection string or URL; of several hosts the one that takes writes is used.
-        table: name of an existing table, with or without a schema.
-        key: columns that identify a row; the table needs a primary key or unique constraint on
-            exactly these.
-        create_table: columns and their SQL types; makes the table if it does not exist, with the
-            key as primary key, and refuses one whose columns have other types.
-        name: names the sink within the application, 1 to 16 of ``[a-z0-9_]``; derived from the
-            table by default. Its branches are found by it, so keep it.
-        delivery: ``"two_phase"``, or ``"outbox"`` for a server on which nothing is to be prepared:
-            rows follow Kafka's decision through a topic, a little later (``PostgreSQLOutbox``).
-        on_error: with ``"outbox"`` only, ``"dead_letter"`` (the default) or ``"stop"``: what
-            becomes of rows that the table refuses, when their record is long done.
+        dsn: A libpq connection string or URL. If it lists several hosts, the sink uses the host
+            that accepts writes.
+        table: The table name, optionally with a schema.
+        key: The columns that identify a row for upserts. The table needs a primary key or unique
+            constraint on exactly these columns.
+        create_table: A dict of column names and SQL types. The sink creates a missing table, with
+            `key` as the primary key, and rejects an existing table with other column types. With
+            None, the table must exist.
+        name: The sink's name in the application: 1 to 16 characters from `[a-z0-9_]`. None derives
+            it from `table`. Keep it stable, because recovery finds pending writes by this name.
+        delivery: `"two_phase"` uses prepared transactions, which the server must allow
+            (`max_prepared_transactions`). `"outbox"` writes the rows after the Kafka commit,
+            through an outbox topic.
+        on_error: Only for `delivery="outbox"`: what happens to a row that the database rejects,
+            either `"dead_letter"` (the default) or `"stop"`. With two-phase commit, the agent's
+            error policy applies.
 
     Raises:
-        ConfigError: an argument that cannot be meant.
+        ConfigError: An argument is invalid.
+
+    Example:
+        ```python
+        from onceflow.sinks import PostgreSQL
+
+        totals = PostgreSQL(
+            "host=db dbname=shop",
+            table="totals",
+            key=["customer"],
+            create_table={"customer": "text", "cents": "bigint"},
+        )
+        ```
     """
 
     def __new__(

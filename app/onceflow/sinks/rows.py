@@ -55,11 +55,11 @@ _NOT_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Yield it to delete the row with this key from a sink that has a key.
+    """A value that an agent yields to delete a row from an upsert sink (a sink with `key`).
 
     Args:
-        key: the key's value; a tuple in the order of the sink's ``key``, or a mapping by column
-            name, if the key has several columns.
+        key: The value of the key column. For a composite key, a tuple in the order of the sink's
+            `key`, or a dict by column name.
     """
 
     key: Any

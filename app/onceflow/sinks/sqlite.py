@@ -246,28 +246,36 @@ _DATA_ERRORS: Final = (sqlite3.IntegrityError, sqlite3.DataError)
 
 
 class SQLite(SqlOutbox):
-    """Writes what an agent yields into a table of a SQLite file, exactly once.
+    """A sink that writes rows to a SQLite table exactly once, through an outbox topic.
 
-    Rows are dicts, records or Arrow data with the table's column names. Without a key every row is
-    appended. With a key a row replaces the one with the same key, and ``Delete(key)`` deletes it;
-    columns that a row does not have keep their values.
+    The fields of a row are the table's column names. Without `key`, rows are appended. With `key`,
+    rows are upserted, omitted columns keep their stored values, and `Delete` removes a row.
 
-    The file belongs to this host: workers on another host would write a file of their own. They
-    notice that when they take a partition over, and stop.
+    All workers must run on the host that has the file. A worker on another host detects the
+    mismatch when it takes over a partition, and stops.
 
     Args:
-        path: of the file; made if it does not exist. Not on a network file system.
-        table: name of an existing table.
-        key: columns that identify a row; the table needs a primary key or unique index on exactly
-            these.
-        create_table: columns and their types; makes the table if it does not exist, with the key
-            as primary key, and refuses one whose columns have other types.
-        name: names the sink within the application, and its topic, 1 to 16 of ``[a-z0-9_]``;
-            derived from the table by default.
-        on_error: ``"dead_letter"`` or ``"stop"``: what becomes of rows that the table refuses.
+        path: The database file, which is created if necessary. It must not be on a network file
+            system.
+        table: The table name.
+        key: The columns that identify a row for upserts. The table needs a primary key or unique
+            index on exactly these columns.
+        create_table: A dict of column names and SQL types. The sink creates a missing table, with
+            `key` as the primary key, and rejects an existing table with other column types. With
+            None, the table must exist.
+        name: The sink's name in the application and in the name of its outbox topic: 1 to 16
+            characters from `[a-z0-9_]`. None derives it from `table`.
+        on_error: What happens to a row that the database rejects: `"dead_letter"` or `"stop"`.
 
     Raises:
-        ConfigError: an argument that cannot be meant.
+        ConfigError: An argument is invalid.
+
+    Example:
+        ```python
+        from onceflow.sinks import SQLite
+
+        words = SQLite("words.db", table="words", create_table={"id": "INTEGER", "word": "TEXT"})
+        ```
     """
 
     def __init__(

@@ -1,6 +1,11 @@
-"""Public helpers for tests: the topology driver, which runs an app without a broker.
+"""Tools for testing an application without a Kafka broker.
 
-Names are resolved when they are first used, so that the model of the broker loads no Faust.
+`TopologyDriver` runs an application against an in-memory log. The modules
+`onceflow.testing.participant_contract` and `onceflow.testing.outbox_contract` contain test suites
+for custom sinks.
+
+Internal:
+    Names are imported on first use, so that the model of the broker does not load Faust.
 """
 
 from __future__ import annotations

@@ -53,9 +53,13 @@ _INTERVAL_MS = 3_600_000
 
 
 class WorkerFailed(OnceflowError):  # noqa: N818 - named like the other errors
-    """The worker would have ended its process, as for a record under ``on_error="stop"``.
+    """A real worker would have exited, for example after a failure with `on_error="stop"`.
 
-    If the program or a setting has to be corrected, it is a `ConfigError` as well.
+    The original error is the `__cause__`. If that is a `ConfigError`, this exception is also an
+    instance of `ConfigError`.
+
+    Attributes:
+        exit_code: The code with which the worker would have exited.
     """
 
 
@@ -67,17 +71,44 @@ _RefusedError.__name__ = _RefusedError.__qualname__ = WorkerFailed.__name__  # a
 
 
 class TopologyDriver:
-    """Runs one app; the module's description says what that proves.
+    """A test driver that runs an application without a Kafka broker.
 
-    Use it as an asynchronous context manager. An app can be driven once, because Faust's apps do
-    not start again: make the app in a function and call that in each test.
+    The driver runs the real engine, including state stores, commits and error policies, against an
+    in-memory log. It tests what the application computes. It does not test crashes or rebalances,
+    because a single worker owns all partitions.
+
+    Use the driver as an async context manager. An app can be started only once, so create the app
+    in a function and call that function in each test.
 
     Args:
-        app: any app of ours, `onceflow.App` or a Faust app with the broker ``onceflow://``.
-        directory: an empty directory for the stores.
-        settle_s: bound on `settle`.
-        sinks: ``records`` makes each row a JSON record of the topic ``sink-TABLE``; ``real`` writes
-            into the databases and files that the app names.
+        app: An `App`, or a `faust.App` with an `onceflow://` broker URL.
+        directory: An empty directory for the state stores.
+        settle_s: The timeout of `settle` and `until`, in seconds.
+        sinks: With `"records"`, each row that is yielded to a sink becomes a JSON record in the
+            topic `sink-<table or directory name>`. With `"real"`, the sinks write to their
+            databases and files.
+
+    Example:
+        ```python
+        import onceflow
+        from onceflow.testing import TopologyDriver
+
+
+        async def test_clicks_are_counted(tmp_path):
+            app = onceflow.App("shop")
+            visits = app.Table("visits", default=int)
+
+            @app.agent(app.topic("clicks", key_type=str, value_type=str))
+            async def count(stream):
+                async for user, _ in stream.items():
+                    visits[user] += 1
+
+            async with TopologyDriver(app, tmp_path) as driver:
+                await driver.feed("clicks", "/shoes", key="ann")
+                await driver.feed("clicks", "/cart", key="ann")
+                await driver.settle()
+                assert driver.table("visits") == {"ann": 2}
+        ```
     """
 
     def __init__(
@@ -221,21 +252,28 @@ class TopologyDriver:
         timestamp: float | None = None,
         headers: Mapping[str, bytes | None] | None = None,
     ) -> None:
-        """Add one record to a topic; `settle` waits for its effects.
+        """Append one record to a topic. Call `settle` to wait until it is processed.
 
         Args:
-            topic: a topic of the app, or a name; a topic that does not exist is created.
-            value: bytes and None as they are; others are encoded as the app describes the topic.
-            key: like the value. Records of one key stand in one partition.
-            partition: None lets the key choose it; without a key, partitions take turns.
-            timestamp: seconds since 1970 UTC; None is the present time.
-            headers: names and values.
+            topic: A topic or a topic name. A missing topic is created.
+            value: The value. Bytes and None are used unchanged, and other values are encoded with
+                the codec that the app declares for the topic.
+            key: The key, which is encoded in the same way.
+            partition: The partition number. With None, the key selects the partition, and records
+                without a key are distributed round-robin.
+            timestamp: Seconds since the Unix epoch. None uses the current time.
+            headers: A dict of header names and bytes.
         """
         given = (partition, timestamp, headers)
         self._log.add([await self._entry(topic, key, value, *given)], {})
 
     async def feed_many(self, topic: str | Topic, rows: Iterable[tuple[Any, Any]]) -> None:
-        """Add records, given as (key, value), at once and in this order; as `feed`."""
+        """Append several records to a topic in one step, encoded as by `feed`.
+
+        Args:
+            topic: A topic or a topic name. A missing topic is created.
+            rows: The records as `(key, value)` pairs, in order.
+        """
         self._log.add([await self._entry(topic, key, value) for key, value in rows], {})
 
     async def _entry(
@@ -272,15 +310,16 @@ class TopologyDriver:
     # -- progress --
 
     async def settle(self) -> None:
-        """Return when every record in a subscribed topic is processed and committed.
+        """Wait until every record in the app's input topics is processed and committed.
 
-        Records fed together are one epoch, unless a policy tries one alone; what they send to
-        topics of the app is processed in the next epochs. A list that ``take`` has not
-        filled is waited for as long as its ``within`` says.
+        This includes records that the app sends to its own input topics. Records that were fed
+        together are committed together, unless one of them fails. An incomplete list of
+        `Stream.take` delays the call until its `within` has passed on the wall clock.
 
         Raises:
-            WorkerFailed: the worker would have left its process.
-            TimeoutError: it took longer than the bound; the message names what was left.
+            WorkerFailed: A real worker would have exited.
+            TimeoutError: Processing took longer than `settle_s`. The message lists the remaining
+                records.
         """
         try:
             async with asyncio.timeout(self._settle_s):
@@ -293,15 +332,19 @@ class TopologyDriver:
             raise TimeoutError(self._left_over()) from error
 
     async def advance(self, seconds: float) -> None:
-        """Let time pass for tables with ``grace``, and settle.
+        """Advance the driver's clock to close windows and fire timers, and then `settle`.
 
-        Where no more records come, event time goes on with the wall clock, here by ``seconds`` at
-        once, if they are at least the setting ``idle_after_ms``. So windows close without another
-        record. Records that are fed without a timestamp get the time that is reached.
+        The call simulates a period in which all topics are idle. Records that are fed later without
+        a timestamp get the advanced time. `@app.timer` and `Stream.take` are not affected.
+
+        Args:
+            seconds: The length of the period. Event time advances only if it is at least the
+                setting `idle_after_ms`.
 
         Raises:
-            ConfigError: time does not go back.
-            WorkerFailed, TimeoutError: as `settle`.
+            ConfigError: `seconds` is negative.
+            WorkerFailed: A real worker would have exited.
+            TimeoutError: Processing took longer than `settle_s`.
         """
         if seconds < 0:
             raise ConfigError(f"Time cannot be advanced by {seconds} s: it does not go back.")
@@ -320,10 +363,11 @@ class TopologyDriver:
         await self.settle()
 
     async def finish(self) -> None:
-        """Close all windows and fire all timers, as ``onceflow worker --until-end`` does.
+        """Close all windows with a grace period and fire timers, as `worker --until-end` does.
 
         Raises:
-            WorkerFailed, TimeoutError: as `settle`.
+            WorkerFailed: A real worker would have exited.
+            TimeoutError: Processing took longer than `settle_s`.
         """
         ending = self._runtime.ending
         ending.until = RunUntil.CLOSED
@@ -339,13 +383,14 @@ class TopologyDriver:
         await self.settle()
 
     async def until(self, waited_for: Awaitable[T]) -> T:
-        """Settle until something is done that needs commits, such as ``agent.ask(...)``.
+        """Keep processing and committing until an awaitable is done, and return its result.
 
-        Returns:
-            Its result.
+        Args:
+            waited_for: An awaitable that depends on commits, such as `agent.ask(...)`.
 
         Raises:
-            WorkerFailed, TimeoutError: as `settle`, and whatever it raises itself.
+            WorkerFailed: A real worker would have exited.
+            TimeoutError: The awaitable was not done within `settle_s`.
         """
         job = asyncio.ensure_future(waited_for)
         try:
@@ -459,18 +504,31 @@ class TopologyDriver:
     # -- output --
 
     def outputs(self, topic: str | Topic) -> list[Record]:
-        """Return the committed records of a topic, partition by partition in their order."""
+        """Return the committed records of a topic, ordered by partition and offset.
+
+        Args:
+            topic: A topic or a topic name.
+        """
         return self._log.records(str(topic))
 
     def arrived(self, start: int = 0) -> list[tuple[str, Record]]:
-        """Return the committed records of all topics, changelogs too, in the order of arrival."""
+        """Return `(topic name, record)` pairs of all topics in order of arrival.
+
+        The list contains all committed records, including input and changelog records.
+
+        Args:
+            start: The number of records to skip at the beginning.
+        """
         return self._log.arrived(start)
 
     def table(self, name: str) -> dict[Any, Any]:
-        """Return the committed content of a table; a window's key is (key, (start, end)).
+        """Return the committed entries of a table as a dict.
+
+        Args:
+            name: The table's name. The keys of a windowed table are `(key, (start, end))`.
 
         Raises:
-            ConfigError: the app has no such table.
+            ConfigError: The app has no table with this name.
         """
         tables = self._app.tables
         if name not in tables:

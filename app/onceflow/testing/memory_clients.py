@@ -44,14 +44,15 @@ if TYPE_CHECKING:
 
 
 class Record(NamedTuple):
-    """A committed record.
+    """A committed record, as `TopologyDriver.outputs` returns it.
 
-    Fields:
-        key, value: as bytes; None is no key, and a tombstone.
-        timestamp: seconds since 1970 UTC.
-        headers: names and values; empty when there are none.
-        partition: number of the partition.
-        offset: in the partition.
+    Args:
+        key: The encoded key, or None.
+        value: The encoded value, or None for a tombstone.
+        timestamp: Seconds since the Unix epoch.
+        headers: A list of `(name, value)` pairs, which may be empty.
+        partition: The partition number.
+        offset: The offset in the partition.
     """
 
     key: bytes | None

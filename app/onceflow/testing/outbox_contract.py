@@ -41,40 +41,55 @@ _PAUSE_S: Final = 0.02
 
 
 class TargetSystem(ABC):
-    """The target under test, as far as the suite has to know it. Empty at the start of each test.
+    """The external system that `OutboxContract` tests against. Each test starts empty.
 
     Attributes:
-        scope: of the application; one that no other test uses.
+        scope: A `Scope` that no other test uses.
     """
 
     scope: Scope
 
     @abstractmethod
     def sink(self, name: str = "sink") -> OutboxSink:
-        """A sink that is not open yet, writing into the one table of this test, as a process would.
+        """Return a new, unopened sink that appends to the table of this test.
 
-        Its table appends, and refuses nothing but what ``refused`` gives.
+        The table must reject only the rows that `refused` returns.
+
+        Args:
+            name: The name of the sink.
         """
 
     @abstractmethod
     def visible(self) -> list[int]:
-        """Return the numbers of all rows that any reader sees now, sorted."""
+        """Return the sorted numbers of all rows that readers of the system can see."""
 
     @abstractmethod
     def break_connections(self) -> None:
-        """End every connection of sinks from outside, if there are any."""
+        """Terminate the connections of all sinks from the server side, if there are any."""
 
     def row(self, number: int) -> object:
-        """Return the value that an agent yields for the row with this number, from 1."""
+        """Return the value that an agent would yield for a row. The default is `{"id": number}`.
+
+        Args:
+            number: The number of the row, starting at 1.
+        """
         return {"id": number}
 
     @abstractmethod
     def refused(self, number: int) -> object:
-        """Return a row that ``encode`` accepts, and the target refuses for its data."""
+        """Return a row that `encode` accepts but the target rejects.
+
+        Args:
+            number: The number of the row, starting at 1.
+        """
 
 
 class OutboxContract:
-    """The suite. Derive from it, and give it a fixture ``target``."""
+    """A pytest suite that tests a custom `OutboxSink`.
+
+    Subclass it under a name that starts with `Test`, and provide a fixture `target` that returns a
+    `TargetSystem`.
+    """
 
     _sinks: list[OutboxSink]
 

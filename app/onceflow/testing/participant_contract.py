@@ -49,39 +49,50 @@ _MOMENTS_MS: Final = (0, 1, 2, 3, 5, 8, 13, 21)
 
 
 class ForeignSystem(ABC):
-    """The system under test, as far as the suite has to know it. Empty at the start of each test.
+    """The external system that `ParticipantContract` tests against. Each test starts empty.
 
     Attributes:
-        scope: of the application; one that no other test uses.
+        scope: A `Scope` that no other test uses.
     """
 
     scope: Scope
 
     @abstractmethod
     def participant(self, name: str = "sink") -> Participant:
-        """A participant that is not open yet, writing into the one table of this test.
+        """Return a new, unopened sink that writes to the table of this test.
 
-        Each one acts like another process: the participants share nothing but the system itself.
+        Each sink stands for a separate worker, so sinks must share nothing except the system.
+
+        Args:
+            name: The name of the sink.
         """
 
     @abstractmethod
     def visible(self) -> list[int]:
-        """Return the numbers of all rows that any reader sees now, sorted."""
+        """Return the sorted numbers of all rows that readers of the system can see."""
 
     @abstractmethod
     def break_connections(self) -> None:
-        """End every connection of participants from outside, without notice to them."""
+        """Terminate the connections of all sinks from the server side, without notice."""
 
     @abstractmethod
     def restart(self) -> None:
-        """Stop the system as by a power cut, and start it again."""
+        """Stop the system as a power failure would, and start it again."""
 
     def row(self, number: int) -> object:
-        """Return the value that an agent yields for the row with this number, from 1."""
+        """Return the value that an agent would yield for a row. The default is `{"id": number}`.
+
+        Args:
+            number: The number of the row, starting at 1.
+        """
         return {"id": number}
 
     def refused(self, number: int) -> object | None:
-        """Return a row that ``encode`` accepts and the system refuses for its data, if any."""
+        """Return a row that `encode` accepts but the system rejects, or None if there is none.
+
+        Args:
+            number: The number of the row, starting at 1.
+        """
         del number
         return None
 
@@ -358,7 +369,11 @@ class _Rows:
 
 
 class ParticipantContract(_Branches, _Breakage, _Raising, _Rows):
-    """The tests. A subclass adds a pytest fixture ``system`` that gives a ``ForeignSystem``."""
+    """A pytest suite that tests a `Participant`, a custom two-phase sink.
+
+    Subclass it under a name that starts with `Test`, and provide a fixture `system` that returns a
+    `ForeignSystem`.
+    """
 
 
 class _Worker:

@@ -109,9 +109,17 @@ class _Log(CompositeLogger):
 
 
 class Agent(faust.Agent):
-    """A Faust agent with exactly-once sinks and an optional ``on_error`` policy.
+    """A stream processing function with its input and sinks. `@app.agent` creates it.
 
-    Attributes:
+    Workers start all agents of the app. Call the methods of an agent to send it records, or to send
+    it requests that it answers by yielding a value (request/reply).
+
+    Inherited from Faust:
+        send(key=None, value=None, ...): Sends a record to the agent's topic. Must be awaited.
+        cast(value, key=None, ...): Sends a value to the agent's topic without requesting a reply.
+            Must be awaited.
+
+    Internal:
         policy: the agent's ``on_error`` policy; None means that of the settings.
         retries_max, retry_backoff_ms: likewise.
         participants: the agent's two-phase sinks.
@@ -170,7 +178,13 @@ class Agent(faust.Agent):
         self._changing_actors = asyncio.Lock()
 
     def add_sink(self, sink: Any) -> None:
-        """Add a sink; exactly-once sinks must be added before the worker starts."""
+        """Add a destination for the values that the agent yields.
+
+        Args:
+            sink: A sink from `onceflow.sinks`, a topic, an agent or a function. Sinks from
+                `onceflow.sinks` must be added before the worker starts. A function is called again
+                if a record is reprocessed.
+        """
         if isinstance(sink, Participant):
             if all(each is not sink for each in self.participants):
                 self.participants.append(sink)
@@ -240,7 +254,16 @@ class Agent(faust.Agent):
     def stream(
         self, channel: ChannelT | None = None, active_partitions: Any = None, **options: Any
     ) -> StreamT:
-        """Create the stream of an actor; its derived subscriptions outlive the actor."""
+        """Create the `Stream` for one instance of the agent's function. Workers call this.
+
+        Args:
+            channel: The channel to read. None uses the agent's input.
+            active_partitions: The partitions to read, for an agent with `isolated_partitions`.
+            **options: Arguments of `faust.Stream`.
+
+        Internal:
+            The subscriptions that are derived from the stream outlive the actor.
+        """
         stream = cast(
             "Stream", super().stream(channel, active_partitions=active_partitions, **options)
         )
@@ -342,7 +365,14 @@ class Agent(faust.Agent):
             runtime.fail(fault)
 
     def test_context(self, *args: Any, **options: Any) -> Any:
-        """Return Faust's wrapper for unit tests, with the app's tables in memory."""
+        """Return Faust's unit test wrapper for this agent, with the app's tables in memory.
+
+        The wrapper has no commits or watermarks. Use `TopologyDriver` to test those.
+
+        Args:
+            *args: Positional arguments of `faust.Agent.test_context`.
+            **options: Keyword arguments of `faust.Agent.test_context`.
+        """
         open_tables(self.app)
         tested: Any = super().test_context(*args, **options)
         if self.ahead is not None:
@@ -350,7 +380,7 @@ class Agent(faust.Agent):
         return tested
 
     def cancel(self) -> None:
-        """Let the actors finish the records in hand; `restart` makes new actors."""
+        """Stop the agent after the records that it is processing. `restart` starts it again."""
         self._cancelled = frozenset(self._actors)
         super().cancel()
 
@@ -428,7 +458,7 @@ class Agent(faust.Agent):
             await super().on_isolated_partitions_assigned(assigned)
 
     async def restart(self) -> None:
-        """Replace the actors and return when they run; uncommitted records are read again."""
+        """Restart the agent and return when it runs. Uncommitted records are reprocessed."""
         runtime = runtime_of(self.app)
         if isinstance(self.channel, Topic) and runtime.inbox.is_running:
             await runtime.epochs.replay()
@@ -467,13 +497,26 @@ class Agent(faust.Agent):
         correlation_id: str | None = None,
         delivery: str = "exactly_once",
     ) -> Any:
-        """Send a request and wait for its reply.
+        """Send a request to the agent and return the value that the agent yields in reply.
+
+        The reply arrives after two commits, one for the request and one for the reply.
+
+        Args:
+            value: The value of the request.
+            key: The key of the request.
+            partition: A partition number that overrides the choice by key.
+            timestamp: The timestamp of the request, in seconds since the Unix epoch.
+            headers: Record headers, as a dict or a list of `(name, bytes)` pairs.
+            reply_to: The topic for the reply. None uses the app's reply topic.
+            correlation_id: The id that links the reply to the request. None generates one.
+            delivery: `"exactly_once"`, or `"at_least_once"` to send the request and the reply
+                outside the transaction. Inside an agent, only `"at_least_once"` is allowed.
 
         Raises:
-            OutsideRecord: called while processing a record with exactly-once delivery. The request
-                would become visible only with the transaction that waits for its reply.
-            SerializationError: the request cannot be encoded or is too large.
-            OutcomeUnknown: the request may or may not have been sent.
+            OutsideRecord: An agent called this with exactly-once delivery. The request would become
+                visible only with the commit that waits for the reply.
+            SerializationError: The request cannot be encoded or is too large.
+            OutcomeUnknown: It is unknown whether the request was committed.
         """
         self._refuse_wait("ask", delivery)
         _refuse_in_callback()
@@ -511,7 +554,18 @@ class Agent(faust.Agent):
         correlation_id: str | None = None,
         force: bool = False,
     ) -> ReplyPromise:
-        """Send a request and return the promise of its reply."""
+        """Send a request to the agent and return Faust's `ReplyPromise` without waiting.
+
+        Args:
+            value: The value of the request.
+            key: The key of the request.
+            partition: A partition number that overrides the choice by key.
+            timestamp: The timestamp of the request, in seconds since the Unix epoch.
+            headers: Record headers, as a dict or a list of `(name, bytes)` pairs.
+            reply_to: The topic for the reply. It is required.
+            correlation_id: The id that links the reply to the request. None generates one.
+            force: Ignored. It is accepted for compatibility with Faust.
+        """
         del force
         if reply_to is None:
             message = "Missing reply_to argument"
@@ -563,22 +617,56 @@ class Agent(faust.Agent):
             raise refused from error
 
     def map(self, values: Any, key: Any = None, reply_to: Any = None) -> Any:
-        """Send requests for ``values`` and iterate over the replies as they come."""
+        """Send one request per value, and iterate over the replies in order of arrival.
+
+        Args:
+            values: An iterable or async iterable of request values.
+            key: The key of all requests.
+            reply_to: The topic for the replies. None uses the app's reply topic.
+
+        Raises:
+            OutsideRecord: The method was called inside an agent.
+        """
         self._refuse_wait("map", "exactly_once")
         return super().map(values, key=key, reply_to=reply_to)
 
     def kvmap(self, items: Any, reply_to: Any = None) -> Any:
-        """Send keyed requests and iterate over the replies as they come."""
+        """Send requests with individual keys, and iterate over the replies in order of arrival.
+
+        Args:
+            items: An iterable or async iterable of `(key, value)` pairs.
+            reply_to: The topic for the replies. None uses the app's reply topic.
+
+        Raises:
+            OutsideRecord: The method was called inside an agent.
+        """
         self._refuse_wait("kvmap", "exactly_once")
         return super().kvmap(items, reply_to=reply_to)
 
     async def join(self, values: Any, key: Any = None, reply_to: Any = None) -> list[Any]:
-        """Send requests for ``values`` and return all replies in order."""
+        """Send one request per value, and return the replies in the order of the requests.
+
+        Args:
+            values: An iterable or async iterable of request values.
+            key: The key of all requests.
+            reply_to: The topic for the replies. None uses the app's reply topic.
+
+        Raises:
+            OutsideRecord: The method was called inside an agent.
+        """
         self._refuse_wait("join", "exactly_once")
         return await super().join(values, key=key, reply_to=reply_to)
 
     async def kvjoin(self, items: Any, reply_to: Any = None) -> list[Any]:
-        """Send keyed requests and return all replies in order."""
+        """Send requests with individual keys, and return the replies in the order of requests.
+
+        Args:
+            items: An iterable or async iterable of `(key, value)` pairs.
+            reply_to: The topic for the replies. None uses the app's reply topic.
+
+        Raises:
+            OutsideRecord: The method was called inside an agent.
+        """
         self._refuse_wait("kvjoin", "exactly_once")
         return await super().kvjoin(items, reply_to=reply_to)
 

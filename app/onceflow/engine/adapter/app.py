@@ -69,14 +69,50 @@ def write_rows(table: Table, sinks: Any) -> None:
 
 
 class App(faust.App):
-    """A `faust.App` whose outputs, state and input offsets commit in one Kafka transaction.
+    """A stream processing application with exactly-once guarantees.
 
-    Takes Faust's arguments and those of `onceflow.settings.Settings` (``commit_interval_ms``,
-    ``on_error`` ...). The broker may be given as ``onceflow://host:port``, ``kafka://host:port`` or
-    ``host:port``.
+    The app declares topics, agents, tables, timers and joins. Its workers commit output records,
+    state and input offsets in one Kafka transaction. `App` is a subclass of `faust.App`. Creating
+    it does not connect to Kafka; `onceflow worker MODULE:app` runs it.
+
+    Args:
+        id: The application id. It is also the consumer group and the prefix of changelog topics, so
+            an application with a new id starts without offsets and state.
+        **options: The Kafka brokers, as `broker="onceflow://host:port"` (the default is
+            `localhost:9092`; `kafka://host:port`, `host:port` and lists are also accepted). Any
+            onceflow setting, such as `commit_interval_ms` or `on_error`. Any argument of
+            `faust.App`, such as `topic_partitions`, `version` or `datadir`.
 
     Raises:
-        ConfigError: an argument is wrong or misspelt; nothing was consumed.
+        ConfigError: The broker URL has an unknown scheme, or the name of a setting is misspelt.
+
+    Inherited from Faust:
+        GlobalTable(name, **options): Declares a table of which every worker holds a full copy.
+        SetTable(name, **options): Declares a table whose values are sets.
+        SetGlobalTable(name, **options): Declares a global table whose values are sets.
+        send(channel, key=None, value=None, ...): Sends a record to a topic or a topic name; see
+            `Topic.send`. Must be awaited.
+        channel(): Creates an in-memory channel. A crash loses the values that wait in it.
+        task(fun): Decorates an `async` function that runs once when a worker starts.
+        timer(interval): Decorates an `async` function that runs every `interval` seconds on every
+            worker. It is not part of the state; see `App.Timers` for timers that are.
+        crontab(cron_format): Decorates an `async` function that runs on a cron schedule.
+        page(path): Decorates a web view on Faust's web server.
+        http_client: A shared `aiohttp.ClientSession`.
+        main(): Runs Faust's command line for this app.
+
+    Example:
+        ```python
+        import onceflow
+
+        app = onceflow.App(
+            "shop",
+            broker="onceflow://localhost:9092",
+            topic_partitions=8,
+            commit_interval_ms=200,
+            on_error="dead_letter",
+        )
+        ```
     """
 
     if TYPE_CHECKING:
@@ -166,24 +202,54 @@ class App(faust.App):
         call_bound_s: float = 60,
         **options: Any,
     ) -> Any:
-        """Declare an agent, as `faust.App.agent` does.
+        """Return a decorator that declares an agent: a function that processes a stream.
+
+        The decorated `async` function receives a `Stream`. The records that it sends, its table
+        updates and the values that it yields to sinks are committed together with the offset of the
+        input record. The decorator returns an `Agent`.
 
         Args:
-            channel: the topic, its name or a channel.
-            on_error: what happens to a record on which this agent fails: ``"retry"``, ``"wait"``,
-                ``"dead_letter"``, ``"stop"`` or ``"skip"``; None uses the setting ``on_error``.
-            retries_max: how often it is tried again; None uses the setting.
-            retry_backoff_ms: the wait before the first of these tries; None uses the setting.
-            after: a table that follows a topic, or several. A record waits until they have read
-                the changes up to its time, or all that there are.
-            wait: the longest time that a record waits for them, in seconds or as a timedelta.
-            ahead: an ``async`` function that is called with each value before the agent gets it.
-                The agent then gets pairs: the value, and what the function returned.
-            at_once: how many of these calls a worker runs at most.
-            batch: lets the function take and return lists of up to so many values.
-            in_order: ``"key"`` lets the calls for one key follow one another; else all run at once.
-            call_bound_s: how long a call may take, in seconds.
-            options: Faust's own.
+            channel: The input: a topic, a topic name, the result of a join or of `App.group_by`, or
+                an in-memory channel.
+            on_error: The error policy for a record on which this agent fails: `"retry"`, `"wait"`,
+                `"dead_letter"`, `"stop"` or `"skip"`. None uses the setting `on_error`.
+            retries_max: How many times a failed record is retried. None uses the setting.
+            retry_backoff_ms: The delay before the first retry. None uses the setting.
+            after: For a stream-table join, a table that is materialized with `Table.follow`, or a
+                list of such tables. Each record waits until these tables have read their topics up
+                to the record's event time, or to the end.
+            wait: The longest time that a record waits for the tables in `after`, in seconds or as a
+                `timedelta`.
+            ahead: For async I/O, an `async` function that is called with each record's value before
+                the agent receives the record. Calls run concurrently, and the stream yields
+                `(value, result)` pairs in the order of the partition. The function must not send
+                records or use tables, and it may be called again after a crash.
+            at_once: The concurrency limit for `ahead` in each worker.
+            batch: If set, `ahead` receives a list of up to this many values of one partition and
+                returns a list with one result per value.
+            in_order: With `"key"`, calls of `ahead` for the same record key run one after another.
+                With None, all calls may run concurrently.
+            call_bound_s: The timeout of one call of `ahead`, in seconds.
+            **options: Arguments of `faust.App.agent`. `sink` is a list of sinks, topics, agents or
+                functions that receive the values that the agent yields. `name` replaces the default
+                name, which consists of the module and function names. `concurrency` is the number
+                of instances of the function in each worker.
+
+        Example:
+            ```python
+            import onceflow
+
+            app = onceflow.App("shop")
+            orders = app.topic("orders", key_type=str, value_serializer="json")
+            large = app.topic("large-orders", key_type=str, value_serializer="json")
+
+
+            @app.agent(orders, on_error="dead_letter")
+            async def select(stream):
+                async for customer, order in stream.items():
+                    if order["cents"] > 100_000:
+                        await large.send(key=customer, value=order)
+            ```
         """
         if ahead is not None:
             ahead = Ahead(ahead, at_once, batch, in_order, call_bound_s)
@@ -202,14 +268,39 @@ class App(faust.App):
     def Table(  # noqa: N802 - Faust's name
         self, name: str, *, history: Any = None, sink: Any = None, **options: Any
     ) -> table.Table:
-        """Declare a table, as `faust.App.Table` does.
+        """Declare a table: key-value state that is stored in RocksDB and a changelog topic.
 
         Args:
-            name: of the table.
-            history: how long the table keeps earlier values, in event time, in seconds or as a
-                timedelta: ``table[key].at(time)``. Such a table follows a topic.
-            sink: takes the rows that ``on_window_close`` yields; one sink, or a list.
-            options: Faust's own, and ``late``.
+            name: The table's name, unique in the application. The changelog topic is
+                `<app id>-<name>-changelog`, so a renamed table starts empty.
+            history: Makes this a `VersionedTable` that keeps replaced values for this length of
+                event time, in seconds or as a `timedelta`. A versioned table must be materialized
+                from a topic with `follow`.
+            sink: A sink, or a list of sinks, for the rows that `on_window_close` yields.
+            **options: `default` is a function, such as `int`, that returns the value of a missing
+                key. `key_type` and `value_type` are the types of keys and values. `partitions` is
+                the partition count, which must equal that of the input topics. `on_window_close` is
+                a function that is called with `(key, (start, end))` and the value when a window
+                closes. `late` is the topic for late records of windows with a grace period. Other
+                arguments of `faust.App.Table` are accepted, except `use_partitioner` and
+                `on_changelog_event`.
+
+        Returns:
+            A `Table`, or a `VersionedTable` if `history` is given.
+
+        Example:
+            ```python
+            import onceflow
+
+            app = onceflow.App("shop")
+            visits = app.Table("visits", default=int)
+
+
+            @app.agent(app.topic("clicks", key_type=str))
+            async def count(stream):
+                async for user, _ in stream.items():
+                    visits[user] += 1
+            ```
         """
         if history is None:
             plain = cast("table.Table", super().Table(name, **options))
@@ -231,18 +322,38 @@ class App(faust.App):
         idle_after: Any = None,
         **options: Any,
     ) -> Topic:
-        """Declare a topic, or several that are read together, as `faust.App.topic` does.
+        """Declare a Kafka topic, or several topics that are read as one stream.
+
+        A worker creates a missing topic when it starts, unless `topic_allow_declare` is false.
 
         Args:
-            topics: their names.
-            time: the field with the event time of a record, ``"order.at"`` if it is within another
-                one, or a function that returns the time of a value. None takes Kafka's timestamp.
-            time_unit: of times that are numbers since 1970; None finds it by their size.
-            time_zone: of times that name none, such as ``"Europe/Berlin"``.
-            idle_after: after so many seconds without a record, event time goes on with the wall
-                clock, and windows wait for the topic no longer. None finds it out: at least the
-                setting ``idle_after_ms``, and longer if records come late.
-            options: Faust's own.
+            *topics: The topic names. Sending requires exactly one name.
+            time: The timestamp extractor for event time: the name of a field of the value, a dotted
+                path such as `"order.at"`, or a function that takes a value and returns its time.
+                Times are ISO 8601 strings or numbers since the Unix epoch. None uses the Kafka
+                timestamp of the record.
+            time_unit: The unit of numeric times. None infers the unit from the magnitude.
+            time_zone: The time zone of times that do not specify one, such as `"Europe/Berlin"`.
+            idle_after: The idle timeout in seconds. When a partition has received no record for
+                this long, its watermark advances with the wall clock. With None, the worker
+                estimates a timeout from the delay of the records, of at least `idle_after_ms`.
+            **options: Arguments of `faust.App.topic`. `key_type` and `value_type` are the types
+                into which keys and values are decoded. `key_serializer` and `value_serializer` name
+                codecs, such as `"json"`, `"raw"` or `"avro"`. `allow_empty=True` accepts tombstones
+                although `value_type` is a model. `partitions`, `replicas`, `retention`,
+                `compacting`, `deleting` and `config` apply when the topic is created. `pattern` is
+                not supported.
+
+        Returns:
+            A `Topic`.
+
+        Example:
+            ```python
+            import onceflow
+
+            app = onceflow.App("taxi")
+            rides = app.topic("rides", key_type=str, value_serializer="json", time="started_at")
+            ```
         """
         made = cast("Topic", super().topic(*topics, **options))
         if time is not None or time_unit is not None or time_zone != "UTC":
@@ -263,20 +374,48 @@ class App(faust.App):
         value_type: Any = None,
         partitions: int | None = None,
     ) -> timers.Timers:
-        """Declare timers by key, which are part of the state and fire exactly once.
+        """Declare per-key timers that are stored as state and fire exactly once.
 
         Args:
-            name: of the timers; no table may have the same.
-            on_due: called with the key and the value that was set with it. It may send, write
-                tables and set timers, as an agent with a record.
-            grace: how much later than its time a timer fires: at least as late as records that may
-                cancel it.
-            clock: ``"event"``: by the time of the records, as windows with grace; ``"wall"``: by
-                the wall clock.
-            sink: takes the rows that ``on_due`` yields; one sink, or a list.
-            key_type: as for tables.
-            value_type: as for tables.
-            partitions: as for tables.
+            name: The name under which the timers are stored. It must differ from the names of all
+                tables. If you change it, pending timers do not fire.
+            on_due: The function that is called with the key and the timer's value when a timer
+                fires. Like an agent, it may send records, update tables and set timers. Its effects
+                are committed together with the deletion of the timer.
+            grace: How long after its time a timer fires, in seconds or as a `timedelta`. The delay
+                lets out-of-order records cancel the timer.
+            clock: `"event"` for event time, or `"wall"` for processing (wall-clock) time.
+            sink: A sink, or a list of sinks, for the rows that `on_due` yields.
+            key_type: The type of the keys.
+            value_type: The type of the values that are stored with the timers.
+            partitions: The partition count, which must equal that of the input topics.
+
+        Returns:
+            A `Timers` object.
+
+        Example:
+            ```python
+            import onceflow
+
+            app = onceflow.App("shop")
+            reminders = app.topic("reminders", key_type=str, value_serializer="json")
+
+
+            async def remind(order_id, cents):
+                await reminders.send(key=order_id, value=cents)
+
+
+            unpaid = app.Timers("unpaid", on_due=remind, grace=10)
+
+
+            @app.agent(app.topic("orders", key_type=str, value_serializer="json"))
+            async def watch(stream):
+                async for event in stream.events():
+                    if event.value["paid"]:
+                        unpaid.cancel(event.key)
+                    else:
+                        unpaid.set(event.key, event.timestamp + 900, event.value["cents"])
+            ```
         """
         made = timers.Timers(
             self,
@@ -306,48 +445,107 @@ class App(faust.App):
         name: str | None = None,
         partitions: int | None = None,
     ) -> Any:
-        """Join two topics: pairs of records with the same key, not too far apart in event time.
+        """Declare a stream-stream join (interval join) of two co-partitioned topics.
+
+        The join emits each pair of records that have equal keys and whose event times lie within
+        the interval. Records without a key match nothing, and tombstones are ignored.
 
         Args:
-            left: a topic, its name, or another join.
-            right: the same; it may be the same topic.
-            within: the earliest and latest time of the right record, relative to the left one, in
-                seconds or as timedeltas: ``(0, 900)`` is up to 15 minutes later.
-            grace: how late a record may be.
-            how: ``"inner"`` gives pairs only. ``"left"``, ``"right"`` and ``"outer"`` also give the
-                records of that side, or of both, for which no partner can come any more, with None.
-            late: the topic for records that come later; without it they are only counted.
-            name: of its state; None makes one of the topics' names.
-            partitions: as many as both topics have; None is the app's ``topic_partitions``.
+            left: A topic, a topic name, or the result of another join or of `App.group_by`.
+            right: The other input, in one of the same forms. It may be the same topic as `left`.
+            within: The earliest and the latest event time of the right record relative to the left
+                record, in seconds or as `timedelta`s. Both ends are inclusive: `(0, 900)` matches
+                right records from the same time to 15 minutes later.
+            grace: The grace period for out-of-order records, in seconds or as a `timedelta`.
+            how: `"inner"` emits only pairs. `"left"`, `"right"` and `"outer"` also emit the
+                unmatched records of that side, or of both sides, once no match can arrive. The
+                missing side is None.
+            late: The topic for records that arrive after the grace period. With None, late records
+                are counted and dropped.
+            name: The name of the join's state and internal topics. None derives it from the names
+                of the input topics.
+            partitions: The partition count of both inputs. None uses `topic_partitions`.
 
         Returns:
-            A topic for agents to read. Its values are (left, right). With ``at_once()`` one agent
-            gets batches of them, and no topic is in between.
+            `Pairs`, a topic whose values are `(left value, right value)` tuples.
+
+        Example:
+            ```python
+            import onceflow
+
+            app = onceflow.App("shop")
+            orders = app.topic("orders", key_type=str, value_serializer="json")
+            payments = app.topic("payments", key_type=str, value_serializer="json")
+            unpaid = app.topic("unpaid", key_type=str, value_serializer="json")
+
+
+            @app.agent(app.join(orders, payments, within=(0, 900), grace=30, how="left"))
+            async def match(stream):
+                async for order_id, (order, payment) in stream.items():
+                    if payment is None:
+                        await unpaid.send(key=order_id, value=order)
+            ```
         """
         arguments = joins.JoinArguments(within, grace, how, late, name, partitions)
         return joins.joined(self, left, right, arguments)
 
     def group_by(self, topic: Any, key: Any, *, name: str, partitions: int | None = None) -> Any:
-        """Bring the records of a topic to other keys, as ``stream.group_by`` does.
+        """Repartition a topic by a new key, through an internal repartition topic.
 
-        What it returns can be joined, followed by a table, and read by any agent. Called again
-        with the same arguments, as by another module, it returns the same records.
+        Unlike `Stream.group_by`, this method returns a topic, which can be joined, materialized as
+        a table, and read by several agents. A second call with the same arguments refers to the
+        same repartition topic.
 
         Args:
-            topic: a topic, its name, or a join.
-            key: a field of the topic's model, or a function that returns the key of a value.
-            name: becomes part of the names of the new topic and of the agent that fills it.
-            partitions: of the new topic; None is the app's ``topic_partitions``.
+            topic: A topic, a topic name, or the result of a join.
+            key: A field of the topic's model, such as `Order.customer`, or a function that takes a
+                value and returns the new key.
+            name: A name for the new key. It becomes part of the names of the repartition topic and
+                of the agent that writes that topic.
+            partitions: The partition count of the repartition topic. None uses `topic_partitions`.
+
+        Returns:
+            A `Topic` with the same values under the new keys.
+
+        Example:
+            ```python
+            import onceflow
+
+            app = onceflow.App("shop")
+            orders = app.topic("orders", key_type=str, value_serializer="json")
+            by_country = app.group_by(orders, lambda order: order["country"], name="country")
+            revenue = app.Table("revenue", default=int)
+
+
+            @app.agent(by_country)
+            async def add(stream):
+                async for order in stream:
+                    revenue[order["country"]] += order["cents"]
+            ```
         """
         return regrouped(self, topic, key, name, partitions)
 
     @property
     def is_silent(self) -> bool:
-        """Whether another version speaks: what this one sends is dropped, or goes elsewhere."""
+        """Whether this application's output is suppressed or redirected.
+
+        The value is true in the shadow mode of a blue/green upgrade, and in a copy that was started
+        with `--into`. Check it before external side effects, which onceflow cannot suppress.
+        """
         return is_elsewhere() or context_of(self).succession.is_silent
 
     def windowed_aggregate(self, name: str, windows: Any, **options: Any) -> WindowedAggregate:
-        """Declare a columnar windowed aggregate for batch agents; see `WindowedAggregate`."""
+        """Declare a columnar windowed aggregation for agents that process batches.
+
+        Args:
+            name: The name of the aggregate's state.
+            windows: `Windows`, `Sessions`, or the size of tumbling windows in seconds.
+            **options: `key`, `value`, `aggregates`, `output` and `partitions`, as described for
+                `WindowedAggregate`.
+
+        Returns:
+            A `WindowedAggregate`.
+        """
         return WindowedAggregate(self, name, windows, **options)
 
 

@@ -161,7 +161,11 @@ class SeenPair(Sequence[Any]):
 
 
 class Pairs(Topic):
-    """The topic of a join's pairs, whose values are decoded without looking up their codec."""
+    """The output topic of a stream-stream join. `App.join` returns it.
+
+    Its values are `(left value, right value)` tuples, each side decoded by the codec of its input
+    topic. Like any `Topic`, it can be read by agents, joined again or repartitioned.
+    """
 
     inputs: Joining
 
@@ -189,10 +193,11 @@ class Pairs(Topic):
         return columns_of(left, *place, lefts, *times), columns_of(right, *place, rights, *times)
 
     def at_once(self) -> Topic:
-        """Let one agent get the pairs without a topic in between, by ``stream.batches()`` only.
+        """Return an input that delivers the pairs to one agent without an intermediate topic.
 
-        The agent reads both topics of the join itself. If it fails on a pair, the record that came
-        last is to blame: if it is given up, it takes no part in the join.
+        This is faster, with three restrictions. Only one agent may read the join. That agent must
+        use `Stream.batches`. If the agent fails on a pair, the error policy applies to the input
+        record that arrived last, and a dead-lettered or skipped record loses all its pairs.
         """
         # The agent that would send the pairs to their topic.
         self.app.agents.pop(f"{self.inputs.waiting.name}-join", None)

@@ -74,9 +74,36 @@ async def ghost() -> None:
 
 
 class Stream(faust.Stream):
-    """A Faust stream over the engine's batches.
+    """The records of an agent's input, as an async iterator of decoded values.
 
-    Attributes:
+    Each agent receives a stream as its argument; programs use this class only in type annotations.
+    Records of one partition arrive in order. A record counts as processed when the agent asks for
+    the next one, so finish all sends and table updates for a record within one iteration.
+
+    Args:
+        *args: Positional arguments of `faust.Stream`, which the agent supplies.
+        **options: Keyword arguments of `faust.Stream`, which the agent supplies.
+
+    Inherited from Faust:
+        items(): Iterates over `(key, value)` pairs.
+        filter(fun): Returns a stream of the values for which `fun(value)` is true.
+        enumerate(start=0): Iterates over `(number, value)` pairs.
+        noack(): Returns a stream whose records the agent finishes itself with `RecordEvent.ack`.
+
+    Example:
+        ```python
+        import onceflow
+
+        app = onceflow.App("shop")
+
+
+        @app.agent(app.topic("orders", key_type=str, value_serializer="json"))
+        async def show(stream: onceflow.Stream) -> None:
+            async for event in stream.events():
+                print(event.key, event.value, event.timestamp)
+        ```
+
+    Internal:
         subscriptions: channels read by ``group_by`` and ``through`` of this chain, by topic; the
             agent keeps them when its actors restart.
         reader: the agent or task that iterates this stream or one derived from it.
@@ -96,7 +123,11 @@ class Stream(faust.Stream):
         self._turn_ends_s = 0.0
 
     def clone(self, **options: Any) -> StreamT:
-        """Return a copy with the same reader."""
+        """Return a copy that shares this stream's records: each record goes to one of the two.
+
+        Args:
+            **options: Arguments of `faust.Stream` that differ in the copy.
+        """
         return self._share_reader(cast("Stream", super().clone(**options)))
 
     def get_active_stream(self) -> StreamT:
@@ -268,10 +299,10 @@ class Stream(faust.Stream):
         return value
 
     async def events(self) -> AsyncGenerator[EventT, None]:
-        """Iterate over events.
+        """Iterate over `RecordEvent` objects, which have the key, value, headers and timestamp.
 
         Raises:
-            ConfigError: the stream has plain values, for example from a generator.
+            ConfigError: The stream reads plain values, for example from a generator.
         """
         if isinstance(self.channel, Topic):
             # Not current_event: several tasks may read this stream.
@@ -285,9 +316,14 @@ class Stream(faust.Stream):
                 yield self.current_event
 
     async def batches(self) -> AsyncGenerator[RecordBatch, None]:
-        """Iterate over batches of records of one partition, as columns: `RecordBatch`.
+        """Iterate over `RecordBatch` objects: consecutive records of one partition, as columns.
 
-        `faust.current_event()` is the event of the batch's first record.
+        A batch has at most `run_records` records. During an iteration, `faust.current_event()` is
+        the event of the batch's first record.
+
+        Raises:
+            ConfigError: The stream does not read a topic, or it uses `filter`, `group_by`,
+                `through`, `echo` or `ahead=`, which work on single values.
         """
         channel = self.channel
         if not isinstance(channel, Topic):
@@ -400,10 +436,14 @@ class Stream(faust.Stream):
         raise self._no_join(type(join_strategy).__name__)
 
     def combine(self, *nodes: Any, **options: Any) -> StreamT:
-        """Refuse; so do ``&`` and all joins. Faust would return the values of one stream only.
+        """Not supported, like the operator `&` and the join methods of streams. Use `App.join`.
+
+        Args:
+            *nodes: Ignored.
+            **options: Ignored.
 
         Raises:
-            ConfigError: always.
+            ConfigError: Always.
         """
         del nodes, options
         raise self._no_join("combine")
@@ -426,7 +466,15 @@ class Stream(faust.Stream):
         )
 
     async def take(self, max_: int, within: Any) -> AsyncGenerator[Sequence[Any], None]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Yield lists of up to ``max_`` values of one partition, at the latest after ``within``."""
+        """Iterate over lists of values. All values of a list come from one partition.
+
+        Records in an incomplete list count as unread, so a crash does not lose them.
+
+        Args:
+            max_: The maximum length of a list.
+            within: How long to wait for a list to fill before it is yielded anyway, in seconds or
+                as a `timedelta` of wall-clock time. None waits without a limit.
+        """
         if not isinstance(self.channel, Topic) and not runtime_of(self.app).inbox.is_running:
             # Unit tests only: in a worker, Faust's buffer would lose its values at an abort.
             async for values in super().take(max_, within):
@@ -436,14 +484,25 @@ class Stream(faust.Stream):
             yield [event.value for event in events]
 
     async def take_events(self, max_: int, within: Any) -> AsyncGenerator[Sequence[EventT], None]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Yield lists of events, as `take` does with values."""
+        """Iterate over lists of `RecordEvent` objects, as `take` does for values.
+
+        Args:
+            max_: The maximum length of a list.
+            within: How long to wait for a list to fill, as for `take`.
+        """
         async for events in self._lists(max_, within):
             yield cast("Sequence[EventT]", events)
 
     async def take_with_timestamp(  # pyright: ignore[reportIncompatibleMethodOverride]
         self, max_: int, within: Any, timestamp_field_name: str
     ) -> AsyncGenerator[Sequence[Any], None]:
-        """Yield lists of values; the record's timestamp is added to dicts under the given key."""
+        """Iterate over lists of values, and add the record timestamp to each value that is a dict.
+
+        Args:
+            max_: The maximum length of a list.
+            within: How long to wait for a list to fill, as for `take`.
+            timestamp_field_name: The dict key for the timestamp, which is in seconds.
+        """
         async for events in self._lists(max_, within):
             for event in events:
                 if isinstance(event.value, dict):
@@ -451,7 +510,12 @@ class Stream(faust.Stream):
             yield [event.value for event in events]
 
     async def noack_take(self, max_: int, within: Any) -> AsyncGenerator[Sequence[Any], None]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Yield lists of events that the agent finishes itself with ``event.ack()``."""
+        """Iterate over lists of events that the agent finishes itself with `RecordEvent.ack`.
+
+        Args:
+            max_: The maximum length of a list.
+            within: How long to wait for a list to fill, as for `take`.
+        """
         async for events in self._lists(max_, within, Acks.OF_READER):
             yield events
 
@@ -501,7 +565,14 @@ class Stream(faust.Stream):
             await self._end(channel, started_here=started_here)
 
     def echo(self, *channels: str | ChannelT) -> StreamT:
-        """Also send each value to the channels, with its record's key, timestamp and headers."""
+        """Copy each value to other topics, with the record's key, timestamp and headers.
+
+        Args:
+            *channels: The destinations: topics, topic names or channels.
+
+        Returns:
+            This stream.
+        """
         targets = [self.derive_topic(c) if isinstance(c, str) else c for c in channels]
 
         async def echoing(value: Any) -> Any:
@@ -515,7 +586,12 @@ class Stream(faust.Stream):
         return self
 
     def through(self, channel: str | ChannelT) -> StreamT:
-        """Forward values to ``channel`` and return a stream that reads them there."""
+        """Forward each record to another topic, and return a stream that reads that topic.
+
+        Args:
+            channel: The intermediate topic, or its name. Records keep their timestamps, so the
+                topic's retention must cover the age of the input records.
+        """
         target = cast(
             "ChannelT", self.derive_topic(channel) if isinstance(channel, str) else channel
         )
@@ -534,7 +610,33 @@ class Stream(faust.Stream):
     def group_by(
         self, key: Any, *, name: str | None = None, topic: Any = None, partitions: int | None = None
     ) -> StreamT:
-        """Repartition by a new key, through an internal topic unless ``topic`` is given."""
+        """Repartition the stream by a new key, and return the repartitioned stream.
+
+        Records pass through a repartition topic and keep their headers and timestamps. Use this
+        before you update a table whose key is not the record key. It cannot be combined with
+        `ahead=` or with a `concurrency` above 1; use `App.group_by` in those cases.
+
+        Args:
+            key: A field of the topic's model, such as `Order.customer`, or a function that takes a
+                value and returns the new key. The function may be `async`.
+            name: A part of the repartition topic's name. It is required if `key` is a function.
+            topic: A topic to use instead of the internal repartition topic.
+            partitions: The partition count of the internal repartition topic.
+
+        Example:
+            ```python
+            import onceflow
+
+            app = onceflow.App("shop")
+            revenue = app.Table("revenue", default=int)
+
+
+            @app.agent(app.topic("orders", key_type=str, value_serializer="json"))
+            async def add(stream):
+                async for order in stream.group_by(lambda order: order["country"], name="country"):
+                    revenue[order["country"]] += order["cents"]
+            ```
+        """
         if not name:
             if not isinstance(key, FieldDescriptorT):
                 message = "group_by with callback must set name=topic_suffix"

@@ -83,9 +83,15 @@ def note_topic(topic: Topic) -> None:
 
 
 class Topic(Subscription):
-    """A Faust topic whose sends are part of epochs.
+    """A Kafka topic with the codecs for its keys and values. `App.topic` returns it.
 
-    Fields:
+    Pass a topic to `App.agent` to consume it, and call `send` to produce to it.
+
+    Inherited from Faust:
+        get_topic_name(): Returns the name of the topic.
+        stream(): Returns a `Stream` over the topic, for use outside an agent.
+
+    Internal:
         joining: the table in which its records find each other before an agent gets them.
     """
 
@@ -126,14 +132,38 @@ class Topic(Subscription):
         force: bool = False,
         delivery: str = "exactly_once",
     ) -> Awaitable[RecordMetadata]:
-        """Send a record in the epoch of the record being processed, or else with the next commit.
+        """Send a record to the topic.
 
-        Takes Faust's arguments. ``delivery="at_least_once"`` sends at once, outside of the
-        transaction. Outside of a record the call waits while too many sends are pending.
+        In an agent, the record joins the transaction of the input record, and the call does not
+        wait for the broker. In a task, a web view or an `@app.timer` function, the record is sent
+        with the next commit and is not sent again after a crash; there the call waits while too
+        many sends are pending. Without a running worker, the record is sent immediately and without
+        a transaction.
+
+        Args:
+            key: The record key, which selects the partition.
+            value: The record value. None sends a tombstone.
+            partition: A partition number that overrides the choice by key.
+            timestamp: The record timestamp, in seconds since the Unix epoch. The default is the
+                current time. If the application itself reads the topic into windows, the default is
+                the event time of the input record.
+            headers: Record headers, as a dict or a list of `(name, bytes)` pairs.
+            schema: A `faust.Schema` that replaces the topic's schema for this record.
+            key_serializer: A codec that replaces the topic's key codec for this record.
+            value_serializer: A codec that replaces the topic's value codec for this record.
+            callback: A function that is called with Faust's `FutureMessage` for the record.
+            force: Ignored. It is accepted for compatibility with Faust.
+            delivery: `"exactly_once"`, or `"at_least_once"` to send immediately, outside the
+                transaction. Such a record is sent again if its input record is reprocessed.
+
+        Returns:
+            An awaitable for the record's metadata. In an agent, the offset in the metadata is -1,
+            because the record has not been written yet.
 
         Raises:
-            SerializationError: key or value cannot be encoded or is too large; this counts as a
-                failure of the record being processed.
+            SerializationError: The key or value cannot be encoded, or the record is too large. In
+                an agent, this counts as a failure of the input record.
+            OutsideRecord: A task that an agent started sends after the input record was finished.
         """
         del force
         topics = self.topics
@@ -197,21 +227,23 @@ class Topic(Subscription):
         keys: Iterable[Any] | None = None,
         timestamps: Iterable[int] | None = None,
     ) -> list[Awaitable[RecordMetadata]]:
-        """Send a record for each value, in order; as `send` for each, at a fraction of its cost.
+        """Send one record per value, in order, with the guarantees of `send` at a lower cost.
 
         Args:
-            values: values that the topic's serializer takes; None deletes the key. Bytes cost
-                least.
-            keys: one for each value; without them the records have none.
-            timestamps: one for each value, in milliseconds since 1970, as a batch has them; a
-                negative one is unknown. Without them the records have the present time.
+            values: The record values. None is a tombstone. Bytes are the fastest to send.
+            keys: One key per value. With None, the records have no keys.
+            timestamps: One timestamp per value, in milliseconds since the Unix epoch, as in
+                `RecordBatch.timestamps`. With None, or for a negative entry, the default of `send`
+                applies.
 
         Returns:
-            What `send` returns, for each record.
+            A list with the result of `send` for each record.
 
         Raises:
-            SerializationError: a record cannot be encoded or is too large. That is a failure of the
-                batch being processed. If the agent goes on, the records before it are sent.
+            ValueError: `keys` or `timestamps` differs in length from `values`.
+            SerializationError: A record cannot be encoded or is too large. This counts as a failure
+                of the batch that is being processed. If the agent catches the error, the preceding
+                records may already have been sent.
         """
         rows = list(values)
         key_rows = [None] * len(rows) if keys is None else list(keys)
@@ -376,18 +408,18 @@ class Topic(Subscription):
         return sent
 
     async def maybe_declare(self) -> None:  # pyright: ignore[reportIncompatibleVariableOverride] - Faust wraps its own in an object
-        """Create the topic if it is missing; see `declare`.
+        """Create the topic if it does not exist. This is the same as `declare`.
 
-        Faust shares one call among all callers, so that cancelling one would fail the others.
+        Internal:
+            Faust shares one call among all callers, so that cancelling one would fail the others.
         """
         await self.declare()
 
     async def declare(self) -> None:
-        """Create the topic if it is missing.
+        """Create the topic if it does not exist, unless `topic_allow_declare` is false.
 
         Raises:
-            TopologyError: an internal topic (changelog, repartition) exists with another partition
-                count.
+            TopologyError: A changelog or repartition topic exists with another partition count.
         """
         if not self.app.conf.topic_allow_declare:
             return
@@ -399,7 +431,14 @@ class Topic(Subscription):
                 await declarations.ensure(name)
 
     async def put(self, event: EventT) -> None:  # noqa: ARG002 - Faust's signature
-        """Refuse: an event that bypasses Kafka has no offset, so it cannot be exactly-once."""
+        """Not supported: an event that bypasses Kafka has no offset. Use `send`.
+
+        Args:
+            event: Ignored.
+
+        Raises:
+            ConfigError: Always.
+        """
         message = (
             f"put() on topic {self} bypasses Kafka: the event would have no offset and be lost or "
             "repeated by a crash. Send it to the topic, or use app.channel() for in-memory events."

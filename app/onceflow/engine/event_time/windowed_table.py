@@ -163,9 +163,14 @@ class DueExpired(DueWindows):
 
 
 class WindowSet(FaustWindowSet):
-    """The windows of one key at the current record.
+    """The windows of one key. `table[key]` of a windowed table returns it.
 
-    Fields:
+    Operators such as `+=` update the windows that contain the current record. Use `value` to read.
+    If several hopping windows contain a time, reads use the newest one. In a table with sliding
+    windows, reads use the window that ends at that time. In a table with session windows, they use
+    the session to which a record at that time would belong.
+
+    Internal:
         cell: of the record's newest window, if `apply` changed it; see `current`.
         panes: those of the partition then; it makes new ones when it forgets its cells.
     """
@@ -204,7 +209,13 @@ class WindowSet(FaustWindowSet):
         )
 
     def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:
-        """Change the key's value in every window that the record falls into."""
+        """Update the key in every open window that contains the record.
+
+        Args:
+            op: A function that takes the stored value and `value`, and returns the new value.
+            value: The second argument of `op`.
+            event: The record whose time selects the windows. None uses the current record.
+        """
         wrapper: Any = self.wrapper
         table: Any = wrapper.table
         part: TablePartition = table.part_for_write()
@@ -233,17 +244,27 @@ class WindowSet(FaustWindowSet):
         return self
 
     def now(self) -> Any:
-        """Return the value in the window of the system clock."""
+        """Return the value of the window at the current wall-clock time."""
         table: Any = self.table
         return self._at(table._relative_now())  # noqa: SLF001 - Faust's own
 
     def value(self, event: Any = None) -> Any:
-        """Return the value in the window that the table's time relativity selects."""
+        """Return the value of the record's window.
+
+        If the table uses `relative_to_field` or `relative_to_now`, that time selects the window.
+
+        Args:
+            event: The record whose time selects the window. None uses the current record.
+        """
         wrapper: Any = self.wrapper
         return self._at(wrapper.get_timestamp(event or self.event))
 
     def current(self, event: Any = None) -> Any:
-        """Return the value in the record's window."""
+        """Return the value of the window at the record's timestamp, ignoring `relative_to_*`.
+
+        Args:
+            event: The record whose timestamp selects the window. None uses the current record.
+        """
         cell = self.cell
         if cell is not None and event is None and cell.fresh and self.panes is self.part.panes:
             value = cell.value
@@ -253,7 +274,12 @@ class WindowSet(FaustWindowSet):
         return self._at(table._relative_event(event or self.event))  # noqa: SLF001 - Faust's own
 
     def delta(self, d: Any, event: Any = None) -> Any:
-        """Return the value in the window that lies ``d`` before that of `value`."""
+        """Return the value of an earlier window, if that window is still stored.
+
+        Args:
+            d: How far to go back from the time that `value` uses, in seconds or as a `timedelta`.
+            event: The record whose time is the starting point. None uses the current record.
+        """
         wrapper: Any = self.wrapper
         return self._at(wrapper.get_timestamp(event or self.event) - want_seconds(d))
 
@@ -272,9 +298,21 @@ class WindowSet(FaustWindowSet):
 
 
 class WindowWrapper(LookupsOfTable, FaustWindowWrapper):
-    """A windowed table, with a cache of the ranges of recent timestamps.
+    """A windowed table. `Table.tumbling` and `Table.hopping` return it.
 
-    Fields:
+    `table[key]` returns a `WindowSet`. `table[key] += value` and `table[key] = value` update every
+    open window that contains the current record. `key in table` tests the newest of these windows.
+    `await table.lookup(key)` runs an interactive query, as `Table.lookup` does.
+
+    Inherited from Faust:
+        relative_to_field(field): Assigns records to windows by a field of their model instead of
+            their timestamp. It cannot be combined with `grace`; use `time=` of `App.topic`.
+        relative_to_now(): Assigns records to windows by the wall clock. It cannot be combined with
+            `grace`.
+        items(): Iterates over keys and their values in the current window. It needs
+            `key_index=True`, as do `keys()` and `values()`.
+
+    Internal:
         is_by_record: whether windows follow the record's timestamp.
         is_tumbling: whether each time is in one window.
         pane_s: the length of time in which records fall into the same windows.

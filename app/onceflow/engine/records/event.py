@@ -41,11 +41,28 @@ FILTERED = object()
 
 
 class RecordEvent(Event):
-    """A Faust event for one record of a batch.
+    """One input record with its metadata.
 
-    ``live`` is true until the agent asks for the next record: only until then can writes and sends
-    be attributed to this one. If the record is given up before, it is None until then.
-    ``has_effects`` is set by `admit_effect`; see `is_untouched`, and `Undo`.
+    `Stream.events` yields these objects, and `faust.current_event()` returns the current one.
+
+    Attributes:
+        key: The decoded key.
+        value: The decoded value.
+        headers: The record headers, as a dict.
+        timestamp: The event time, in seconds since the Unix epoch.
+        offset: The record's offset in its partition.
+        message: Faust's message object, with `topic`, `partition` and the encoded key and value.
+
+    Inherited from Faust:
+        forward(channel, key=..., value=..., ...): Sends the record to another topic without
+            encoding it again. The record keeps its timestamp. Must be awaited.
+        send(channel, key=..., value=..., ...): Like `forward`, but encodes the key and value with
+            the codecs of the destination.
+
+    Internal:
+        ``live`` is true until the agent asks for the next record: only until then can writes and
+        sends be attributed to this one. If the record is given up before, it is None until then.
+        ``has_effects`` is set by `admit_effect`; see `is_untouched`, and `Undo`.
     """
 
     __slots__ = (
@@ -183,10 +200,10 @@ class RecordEvent(Event):
         )
 
     def idempotency_key(self) -> str:
-        """Return a key for effects outside of Kafka that is the same at every replay.
+        """Return a key with which an external service can recognize a repeated call.
 
-        The n-th call for a record yields ``topic-partition-offset-n``, so that an HTTP service or
-        mailer that remembers keys recognises a repeated call (promise table, last row).
+        Successive calls for a record return `<topic>-<partition>-<offset>-<n>`, with `n` counting
+        from 0. The same keys are returned again when the record is reprocessed.
         """
         try:
             self.sequence += 1
@@ -196,7 +213,11 @@ class RecordEvent(Event):
         return f"{partition.topic}-{partition.number}-{self.offset}-{self.sequence}"
 
     def ack(self) -> bool:
-        """Finish the record, as ``noack()`` streams require; return whether it was unfinished."""
+        """Mark the record as processed, as streams with `noack` require.
+
+        Returns:
+            False if the record was already marked as processed, otherwise True.
+        """
         if self.live is False:
             return False
         self.live = False
@@ -205,9 +226,12 @@ class RecordEvent(Event):
 
 
 class AheadEvent(RecordEvent):
-    """What `faust.current_event()` is in a function that is called ahead of its agent (``ahead=``).
+    """The event that `faust.current_event()` returns inside an `ahead=` function (async I/O).
 
-    With ``batch=`` it is that of the first record. ``offsets`` has those of all records.
+    With `batch=`, it is the event of the first record in the list.
+
+    Attributes:
+        offsets: The offsets of all records of the call.
     """
 
     __slots__ = ("offsets",)
@@ -221,11 +245,14 @@ class AheadEvent(RecordEvent):
         self.offsets = offsets
 
     def idempotency_key(self) -> str:
-        """Return a key as in agents, and never one of theirs; the same each time it is called."""
+        """Return a key as `RecordEvent.idempotency_key` does, with the suffix `-ahead`."""
         return f"{super().idempotency_key()}-ahead"
 
     def idempotency_keys(self) -> list[str]:
-        """Return a key for each value of a list (``batch=``), whatever else is in the list."""
+        """Return one idempotency key per value of a call with `batch=`.
+
+        The key of a record does not depend on which other records are in the list.
+        """
         topic, number = self.batch.partition
         return [f"{topic}-{number}-{offset}-0-ahead" for offset in self.offsets]
 

@@ -140,7 +140,11 @@ class Subscription(FaustTopic):
         self._cursor = cursor
 
     async def throw(self, exc: BaseException) -> None:
-        """Raise ``exc`` in the stream that iterates this subscription."""
+        """Raise an exception in the stream that iterates over this topic object.
+
+        Args:
+            exc: The exception to raise.
+        """
         self._throw(exc)
 
     def _throw(self, exc: BaseException) -> None:

@@ -12,12 +12,13 @@ from onceflow.errors import OutsideRecord
 
 
 class FoundRow(NamedTuple):
-    """A row of a key.
+    """One entry in the result of `Table.lookup`.
 
     Attributes:
-        value: as the application types it; in a set table a member.
-        window: its start and end, in seconds since 1970; None if the table has no windows.
-        partition: where it lies.
+        value: The decoded value. For a set table, it is one member of the set.
+        window: The start and end of the window in seconds since the Unix epoch, or None if the
+            table has no windows.
+        partition: The partition that holds the entry.
     """
 
     value: Any
@@ -27,12 +28,14 @@ class FoundRow(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """What `lookup` found; false if the key has no row.
+    """The result of `Table.lookup`. It is false if the key has no entry.
 
     Attributes:
-        rows: of the key: one per window or member, and per partition that has one.
-        after: the records that the answer contains. Given to the next look-up, its answer is not
-            older than this one.
+        rows: The key's entries as `FoundRow` objects: one per window or set member, and per
+            partition that holds the key.
+        after: The input positions that the result includes. Pass this string to the next query to
+            get a result that is at least as recent (monotonic reads).
+        value: The value of the first entry, or None if there is no entry.
     """
 
     rows: tuple[FoundRow, ...]
@@ -82,20 +85,45 @@ class Lookups:
         after: str = "",
         wait: float = 2.0,
     ) -> Found:
-        """Return the committed rows of a key from whichever worker has them.
+        """Run an interactive query: read the committed state of a key from the worker that has it.
+
+        Call this from web views, tasks, `@app.timer` functions or `ahead=` functions. Queries that
+        reach other workers need the setting `http_state_token_file`.
 
         Args:
-            key: as agents use it.
-            read: ``"strong"``, ``"weak"`` or ``"eventual"``.
-            window: a time that the windows have to contain, in seconds since 1970 or as a datetime.
-            at: the time for which the value is asked for, in a table with a history.
-            after: records that have to be committed first, as ``topic:partition:offset``, separated
-                by commas; or `Found.after`.
-            wait: how many seconds the answer may take.
+            key: The key, in the form in which agents use it.
+            read: The consistency level. `"weak"` reads committed state from the last known owner of
+                the partition. `"strong"` is linearizable per key. `"eventual"` accepts any copy,
+                which may be stale.
+            window: Restricts the result to windows that contain this time, given in seconds since
+                the Unix epoch or as a `datetime`.
+            at: For a versioned table, the time whose value is wanted, in the same form.
+            after: Input records that must be committed before the query is answered
+                (read-your-writes): comma-separated `topic:partition:offset` positions, or the
+                `Found.after` of an earlier query.
+            wait: The timeout in seconds, at most 30.
+
+        Returns:
+            A `Found` object.
 
         Raises:
-            OutsideRecord: an agent asks. A replay would get another answer.
-            Unanswered: there is no answer, or none in time.
+            OutsideRecord: The method was called in an agent, where reprocessing a record could give
+                a different result.
+            Unanswered: The query failed or timed out. The exception's `status` is the HTTP status
+                code that the state query API would return.
+
+        Example:
+            ```python
+            import onceflow
+
+            app = onceflow.App("shop")
+            spent = app.Table("spent", default=int)
+
+
+            async def balance(customer):
+                found = await spent.lookup(customer, read="strong")
+                return found.value if found else 0
+            ```
         """
         source = cast("Any", self)
         if current_record() is not None:

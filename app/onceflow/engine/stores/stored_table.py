@@ -115,7 +115,13 @@ class TableMapping(FaustTable):
         return sum(1 for _ in self._pairs())
 
     def get(self, key: Any, default: Any = ABSENT) -> Any:
-        """Return the value of ``key``, else ``default``, else the table's own default or None."""
+        """Return the value of a key, or a default if the key is missing.
+
+        Args:
+            key: The key to read.
+            default: The result for a missing key. If it is omitted, the result is the table's own
+                default, or None if the table has none.
+        """
         value = self.found(key)
         if value is not ABSENT:
             return value
@@ -124,7 +130,12 @@ class TableMapping(FaustTable):
         return None if self.default is None else self.default()
 
     def pop(self, key: Any, *default: Any) -> Any:
-        """Remove ``key`` and return its value, or the default."""
+        """Delete a key and return its value.
+
+        Args:
+            key: The key to delete.
+            *default: The result for a missing key. Without it, a missing key raises `KeyError`.
+        """
         part = self.part_for_write()
         cell = part.cell(key)
         value = cell.value if cell.fresh else part.read(cell)
@@ -136,37 +147,51 @@ class TableMapping(FaustTable):
         return value
 
     def setdefault(self, key: Any, default: Any = None) -> Any:
-        """Return the value of ``key``; set it to ``default`` first when it is missing."""
+        """Return the value of a key, after storing a default if the key is missing.
+
+        Args:
+            key: The key to read.
+            default: The value to store for a missing key.
+        """
         if key in self:
             return self[key]
         self[key] = default
         return default
 
     def update(self, *args: Any, **kwargs: Any) -> None:
-        """Set several keys."""
+        """Set several keys, as `dict.update` does.
+
+        Args:
+            *args: A dict, or an iterable of `(key, value)` pairs.
+            **kwargs: Further entries with string keys.
+        """
         for key, value in dict(*args, **kwargs).items():
             self[key] = value
 
     def clear(self) -> None:
-        """Remove every key of the current record's partition."""
+        """Delete all keys in the partition of the current record."""
         part = self.part_for_write()
         for key, _ in list(part.items()):
             part.delete(part.cell(key))
 
     def keys(self) -> KeysView[Any]:
-        """Return the keys, in no particular order."""
+        """Return an unordered list of keys. Like `items`, this scans the state store."""
         return cast("KeysView[Any]", [key for key, _ in self._pairs()])
 
     def values(self) -> ValuesView[Any]:
-        """Return the values, in no particular order."""
+        """Return an unordered list of values. Like `items`, this scans the state store."""
         return cast("ValuesView[Any]", [value for _, value in self._pairs()])
 
     def items(self) -> ItemsView[Any, Any]:
-        """Return (key, value) pairs, in no particular order."""
+        """Return an unordered list of `(key, value)` pairs by scanning the state store.
+
+        In an agent, the list covers the partition of the current record. Elsewhere it covers the
+        committed entries of this worker's partitions. A global table lists all partitions.
+        """
         return cast("ItemsView[Any, Any]", list(self._pairs()))
 
     def copy(self) -> dict[Any, Any]:
-        """Return the pairs as a dictionary."""
+        """Return the entries of `items` as a dict."""
         return dict(self._pairs())
 
 

@@ -54,16 +54,22 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Windows:
-    """Which windows an aggregate has; times in seconds or as `datetime.timedelta`.
+    """Tumbling or hopping windows for a `WindowedAggregate`.
 
-    Attributes:
-        size: length of a window.
-        step: distance of their starts, as in a table with ``hopping(size, step)``; None: ``size``.
-        expires: how long after its end, in event time, a window is kept; None: for ever.
-        timestamp: ``record`` for the record's timestamp, or a JSON field in milliseconds.
-        grace: how long after its end a window takes records, in place of ``expires``. Then it
-            closes for good, also without another record.
-        late: the topic of records that come later still; None if they are only counted.
+    Durations are seconds or `timedelta`s. Without `grace` and `expires`, windows are kept forever.
+
+    Args:
+        size: The length of a window.
+        step: The distance between the starts of two hopping windows, at most `size`. None gives
+            tumbling windows.
+        expires: How long a window is kept after its end, in event time.
+        timestamp: `"record"` for the record's timestamp, or the name of a JSON field with the time
+            in milliseconds since the Unix epoch.
+        grace: The grace period. A window closes permanently when stream time reaches its end plus
+            `grace`. It cannot be combined with `expires` or `timestamp`; use `time=` of `App.topic`
+            to extract the event time.
+        late: The topic for records that arrive after the grace period. With None, late records are
+            counted and dropped.
     """
 
     size: Any
@@ -76,13 +82,14 @@ class Windows:
 
 @dataclass(frozen=True)
 class Sessions:
-    """Sessions of an aggregate: runs of records of a key; times as in `Windows`.
+    """Session windows for a `WindowedAggregate`. Durations are seconds or `timedelta`s.
 
-    Attributes:
-        gap: the longest distance between neighbours.
-        grace: how long after its end a session takes records. Then it closes for good, also without
-            another record.
-        late: the topic of records that come later still; None if they are only counted.
+    Args:
+        gap: The inactivity gap: the greatest distance between neighbouring records of a session.
+        grace: The grace period. A session closes permanently when stream time reaches its last
+            record plus `gap` plus `grace`.
+        late: The topic for records that arrive after the grace period. With None, late records are
+            counted and dropped.
     """
 
     gap: Any
@@ -91,32 +98,50 @@ class Sessions:
 
 
 class WindowedAggregate(Lookups):
-    """Count, sum, minimum, maximum and mean per key and window, without a Python loop per record.
+    """A columnar windowed aggregation: count, sum, minimum, maximum or mean per key and window.
 
-    Declare it with ``app.windowed_aggregate(...)`` or directly for a ``faust.App``, and call
-    `update` with each batch of an agent::
-
-        totals = app.windowed_aggregate(
-            "totals", 10.0, value="amount", aggregates=("count", "sum"), output=out
-        )
-
-        @app.agent(orders)
-        async def add(stream):
-            async for batch in stream.batches():
-                totals.update(batch)
+    Declare it with `App.windowed_aggregate`, or call this constructor for a `faust.App`. Then pass
+    each batch of an agent to `update`. Give the aggregate a new name when you change its window
+    size, `key`, `value` or `aggregates`, because the stored state depends on them.
 
     Args:
-        app: the application.
-        name: names the state and its changelog ``<app>-<name>-changelog``.
+        app: The application.
+        name: The name of the state. The changelog topic is `<app id>-<name>-changelog`.
         windows: `Windows`, `Sessions`, or the size of tumbling windows in seconds.
-        key: JSON field to group by; None groups by the record's key.
-        value: JSON field that is aggregated; None only counts.
-        aggregates: of ``count``, ``sum``, ``min``, ``max``, ``mean``.
-        output: topic or `Output` that receives each changed window once per commit; a list of two
-            for both changes and final results; or None.
-        partitions: partition count of the changelog; that of the source topic.
+        key: The JSON field to group by. None groups by the record key. Grouping does not
+            repartition: the records of one group must be in the same partition.
+        value: The numeric JSON field to aggregate. With None, records can only be counted.
+        aggregates: Any of `"count"`, `"sum"`, `"min"`, `"max"` and `"mean"`. Sums are exact 64-bit
+            integers while all values of a window are integers, and floats otherwise.
+        output: A topic or an `Output` for the results, or a list with one output for changes and
+            one for final results. A plain topic receives changes. None emits nothing.
+        partitions: The partition count, which must equal that of the input topic.
 
-    Fields:
+    Attributes:
+        changelog_topic_name: The name of the changelog topic.
+
+    Example:
+        ```python
+        import onceflow
+
+        app = onceflow.App("shop")
+        results = app.topic("revenue", key_type=bytes, value_serializer="raw")
+        revenue = app.windowed_aggregate(
+            "revenue",
+            onceflow.Windows(size=60, grace=10),
+            value="cents",
+            aggregates=("count", "sum"),
+            output=onceflow.Output(results, emit="final"),
+        )
+
+
+        @app.agent(app.topic("orders", key_type=bytes, value_type=bytes))
+        async def add(stream):
+            async for batch in stream.batches():
+                revenue.update(batch)
+        ```
+
+    Internal:
         outputs: the `Output` for changes and that for final results.
         windows_closed: number of windows that the last sealed epoch deletes.
         alike: as for tables.
@@ -184,10 +209,15 @@ class WindowedAggregate(Lookups):
         return partial(WindowPart, fold, self.outputs)
 
     def update(self, batch: RecordBatch) -> None:
-        """Add a batch to the epoch: all of it or, if this raises, nothing.
+        """Add the records of a batch to their windows.
+
+        Args:
+            batch: The current batch from `Stream.batches`.
 
         Raises:
-            DeserializationError: names the record at fault; do not catch it in the agent.
+            ColumnDecodeError: A record cannot be decoded, and no record of the batch was added. Do
+                not catch this error: the agent's error policy then applies to that record.
+            OutsideRecord: The method was called outside the agent's loop over batches.
         """
         record = current_record()
         if record is None:

@@ -37,15 +37,18 @@ class Emit(StrEnum):
 
 @dataclass(frozen=True)
 class Output:
-    """Where windows go.
+    """The destination and format of the results of a `WindowedAggregate`.
 
-    Attributes:
-        topic: the output topic.
-        keys, values: functions from the changed windows' columns to lists of bytes; by default
-            ``key@start``, for final results of sessions ``key@start-end``, and a JSON object of the
-            aggregates.
-        emit: ``changes`` for each window once per commit that changed it; ``final`` for each once,
-            when it closes for good.
+    Args:
+        topic: The output topic.
+        keys: A function that takes `ChangedWindows` and returns one record key (bytes) per window.
+            The default is `<key>@<start in ms>`, and `<key>@<start>-<end>` for the final results of
+            sessions.
+        values: A function that takes `ChangedWindows` and returns one record value (bytes) per
+            window. The default is a JSON object such as `{"n":2,"sum":91}`, where `n` is the count.
+            Sessions also have `end`.
+        emit: `"changes"` emits a window once per commit that changed it. `"final"` emits a window
+            once, when it closes, and requires a grace period.
     """
 
     topic: Any

@@ -139,4 +139,10 @@ class GlobalReads(Table):
 
 
 class GlobalTable(FaustGlobalTable, GlobalReads):
-    """A Faust GlobalTable whose writes belong to epochs."""
+    """A `Table` that every worker can read in full. `app.GlobalTable(name, ...)` returns it.
+
+    Each worker keeps a replica of the committed entries of all partitions, so an agent can read any
+    key without repartitioning. The replica is updated asynchronously: a reprocessed record may see
+    newer entries than its first attempt saw. All writes of one key must come from records of the
+    same partition.
+    """

@@ -348,7 +348,12 @@ class _SetTable(Table):
         return TableSet(self, key)
 
     def get(self, key: Any, default: Any = ABSENT) -> Any:
-        """Return the set of ``key``; ``default`` if one is given and the set has no members."""
+        """Return the set of a key.
+
+        Args:
+            key: The key to read.
+            default: If given, it is returned instead of an empty set.
+        """
         return TableSet(self, key) if default is ABSENT or key in self else default
 
     def __contains__(self, key: object) -> bool:
@@ -370,7 +375,15 @@ class _SetTable(Table):
         self._refuse(f"del table[{key!r}]")
 
     def pop(self, key: Any, *default: Any) -> NoReturn:
-        """Refuse: a set is emptied, not removed."""
+        """Not supported. Use `table[key].clear()` to empty a set.
+
+        Args:
+            key: Ignored.
+            *default: Ignored.
+
+        Raises:
+            NotImplementedError: Always.
+        """
         del default
         self._refuse(f"table.pop({key!r})")
 
@@ -381,7 +394,7 @@ class _SetTable(Table):
         )
 
     def clear(self) -> None:
-        """Empty every set of the current record's partition."""
+        """Empty all sets in the partition of the current record."""
         part = self.part_for_write()
         for key, _ in list(part.items()):
             part.delete(part.cell(key))
@@ -390,13 +403,22 @@ class _SetTable(Table):
 class SetTable(  # pyright: ignore[reportIncompatibleMethodOverride, reportIncompatibleVariableOverride]
     _SetTable, faust_sets.SetTable
 ):
-    """A Faust SetTable whose operations belong to epochs."""
+    """A `Table` whose values are sets. `app.SetTable(name, ...)` returns it.
+
+    `table[key]` returns a mutable set with the usual methods, such as `add`, `discard` and `clear`.
+    Each member is stored separately, so an update does not rewrite the set. Keys and members must
+    be encodable as JSON. Assigning, deleting or popping a whole set raises `NotImplementedError`,
+    and `on_window_close` is not supported.
+    """
 
 
 class SetGlobalTable(  # pyright: ignore[reportIncompatibleMethodOverride, reportIncompatibleVariableOverride]
     _SetTable, GlobalReads, faust_sets.SetGlobalTable
 ):
-    """A set table that every worker reads as a whole: a set is the union over all partitions."""
+    """A `SetTable` that every worker can read in full. `app.SetGlobalTable` returns it.
+
+    The set of a key is the union of its members in all partitions.
+    """
 
     def _member_rows(self, prefix: bytes) -> Iterable[bytes]:
         rows: dict[bytes, None] = {}

@@ -22,9 +22,18 @@ from onceflow.errors import ConfigError
 
 
 class Table(Lookups, StoredTable):
-    """A table with the methods by which users choose its kind.
+    """Partitioned key-value state with the interface of a dict. `App.Table` returns it.
 
-    Attributes:
+    Use `table[key]`, `table[key] = value`, `del table[key]`, `key in table` and `len(table)`. An
+    agent reads and writes only the partition of the record that it is processing, and its updates
+    are committed with that record. A value that is changed in place is stored only when it is
+    assigned again.
+
+    Tasks, web views and `@app.timer` functions can read the committed entries of their own worker,
+    or use `lookup` to query any worker. A write outside an agent, a window callback or an `on_due`
+    callback raises `OutsideRecord`.
+
+    Internal:
         windowed: the kind of tables whose windows do not close for good.
     """
 
@@ -46,7 +55,16 @@ class Table(Lookups, StoredTable):
         self.become(expiring(self.windowed, windows) if windows.expires_s else self.windowed)
 
     def using_window(self, window: WindowT, *, key_index: bool = False) -> Any:
-        """Wrap the table in a window, as Faust does; the changelog stays compacted only."""
+        """Return a windowed view of the table for one of Faust's window objects.
+
+        Args:
+            window: A `faust.TumblingWindow` or `faust.HoppingWindow`. For sliding windows, use
+                `sliding`.
+            key_index: Whether to maintain an index of keys, as for `hopping`.
+
+        Returns:
+            A `WindowWrapper`.
+        """
         if not isinstance(window, HoppingWindow):
             raise ConfigError(
                 f"Table {self.name}: {type(window).__name__} cannot be used. Nothing was consumed. "
@@ -64,7 +82,43 @@ class Table(Lookups, StoredTable):
         *,
         grace: Any = None,
     ) -> Any:
-        """Wrap the table in tumbling windows; see `hopping`."""
+        """Return a view of the table with tumbling windows, which do not overlap.
+
+        Without `grace` and `expires`, windows are kept forever.
+
+        Args:
+            size: The length of a window, in whole seconds or as a `timedelta`.
+            expires: Faust's retention of a window after its end, as for `hopping`.
+            key_index: Whether to maintain an index of keys, as for `hopping`.
+            grace: The grace period, in seconds or as a `timedelta`. A window closes permanently
+                when stream time reaches its end plus `grace`; see `hopping`.
+
+        Returns:
+            A `WindowWrapper`.
+
+        Example:
+            ```python
+            import onceflow
+
+            app = onceflow.App("shop")
+            totals = app.topic("totals", key_type=str, value_serializer="json")
+
+
+            async def report(key, cents):
+                shop, (start, end) = key
+                await totals.send(key=shop, value={"start": start, "cents": cents})
+
+
+            revenue = app.Table("revenue", default=int, on_window_close=report)
+            revenue = revenue.tumbling(60, grace=10)
+
+
+            @app.agent(app.topic("sales", key_type=str, value_type=int))
+            async def add(stream):
+                async for shop, cents in stream.items():
+                    revenue[shop] += cents
+            ```
+        """
         return self._windowed(TumblingWindow(size, expires), grace, key_index=key_index)
 
     def hopping(  # pyright: ignore[reportIncompatibleMethodOverride] - one argument more
@@ -76,31 +130,43 @@ class Table(Lookups, StoredTable):
         *,
         grace: Any = None,
     ) -> Any:
-        """Wrap the table in hopping windows.
+        """Return a view of the table with hopping windows, which may overlap.
 
         Args:
-            size: seconds or a `datetime.timedelta`, as all times.
-            step: between the starts of two windows.
-            expires: how long after its end a window is kept. A later record makes the window again.
-            key_index: Faust's. The index has the keys that are written from then on.
-            grace: how long after its end a window takes records. Then it closes for good, even
-                without another record: the table's callback gets it once, and later records go to
-                the table's ``late`` topic.
+            size: The length of a window, in whole seconds or as a `timedelta`.
+            step: The distance between the starts of two windows, in the same form.
+            expires: Faust's retention: a window is deleted once a record that is this much later
+                than the window's end is written in the same partition. A late record creates the
+                window again. Prefer `grace`.
+            key_index: Whether to maintain an index of the keys that are written from now on.
+                Iterating over the keys of a windowed table requires the index.
+            grace: The grace period, in seconds or as a `timedelta`. A window closes permanently
+                when stream time reaches its end plus `grace`. The table's `on_window_close` is then
+                called once, and late records go to the table's `late` topic. It cannot be combined
+                with `expires`, `key_index`, set tables, global tables, or updates from
+                `Stream.take` or `Stream.batches`.
+
+        Returns:
+            A `WindowWrapper`.
         """
         return self._windowed(HoppingWindow(size, step, expires), grace, key_index=key_index)
 
     def sliding(self, size: Any, *, merge: Callable[[Any, Any], Any], grace: Any = 0) -> Any:
-        """Wrap the table in windows that end at each record.
+        """Return a view of the table with sliding windows, which end at each record.
 
-        For each record, ``table[key].value()`` merges the values that were written for records of
-        the last ``size`` seconds up to its time, both ends included.
+        `table[key].value()` merges the values that were written in the last `size` seconds up to
+        the event time of the current record. Both ends are inclusive.
 
         Args:
-            size: seconds or a `datetime.timedelta`, as all times.
-            merge: makes one value of two, the earlier one first, such as ``operator.add``. How
-                neighbours are grouped must not matter.
-            grace: how far a record may be behind event time. One that comes later changes nothing,
-                and goes to the table's ``late`` topic.
+            size: The length of the window, in whole seconds or as a `timedelta`.
+            merge: An associative function that combines an earlier and a later value, such as
+                `operator.add` or `max`.
+            grace: How far a record may lag behind stream time, in seconds or as a `timedelta`. A
+                later record changes nothing and goes to the table's `late` topic.
+
+        Returns:
+            A windowed table that is used like a `WindowWrapper`, except that keys cannot be
+            deleted.
         """
         self.using_window(TumblingWindow(size))
         return with_sliding(self, merge, grace)
@@ -117,24 +183,51 @@ class Table(Lookups, StoredTable):
         return with_grace(self, grace, has_key_index=key_index)
 
     def session(self, gap: Any, *, merge: Callable[[Any, Any], Any], grace: Any = 0) -> Any:
-        """Wrap the table in sessions: runs of records that are at most ``gap`` apart.
+        """Return a view of the table with session windows.
+
+        A session consists of the records of one key that are at most `gap` apart. It ends `gap`
+        after its last record.
 
         Args:
-            gap: seconds or a `datetime.timedelta`, as all times.
-            merge: makes one value of those of two sessions that a record connects, the earlier one
-                first, such as `operator.add`.
-            grace: how long after its end a session takes records. Then it closes for good, as
-                windows with ``grace`` do.
+            gap: The inactivity gap, in seconds or as a `timedelta`.
+            merge: A function that combines the values of an earlier and a later session when a
+                record connects the two, such as `operator.add`.
+            grace: The grace period, in seconds or as a `timedelta`. A session closes permanently
+                when stream time reaches its end plus `grace`, and the table's `on_window_close` is
+                called once.
+
+        Returns:
+            A windowed table that is used like a `WindowWrapper`.
         """
         return with_sessions(self, gap, grace, merge)
 
     def follow(self, topic: Any) -> Self:
-        """Keep the latest value of each key of a topic of changes; returns the table.
+        """Materialize a topic in this table: keep the latest value of each key.
 
-        The last record of a key counts, whatever its time. One without a value deletes the key.
+        The last record of a key wins, regardless of its timestamp, and a tombstone deletes the key.
+        Agents may read the table (a stream-table join) but must not write it.
 
         Args:
-            topic: with as many partitions as the table. Its records have the table's keys.
+            topic: The source topic. It needs the same partition count as the table, and it should
+                be compacted.
+
+        Returns:
+            This table.
+
+        Example:
+            ```python
+            import onceflow
+
+            app = onceflow.App("shop")
+            prices = app.Table("prices").follow(app.topic("prices", key_type=str))
+            valued = app.topic("valued", key_type=str, value_type=int)
+
+
+            @app.agent(app.topic("sales", key_type=str, value_type=int), after=[prices])
+            async def value(stream):
+                async for item, count in stream.items():
+                    await valued.send(key=item, value=count * prices.get(item, 0))
+            ```
         """
         follow_topic(self, topic, keep_latest)
         return self
@@ -142,19 +235,22 @@ class Table(Lookups, StoredTable):
     def join(  # pyright: ignore[reportIncompatibleMethodOverride] - Faust's does nothing
         self, other: Any, *, by: Any = None, how: str = "inner", name: str | None = None
     ) -> Any:
-        """Join two tables: a stream of pairs of their latest values, which follows their changes.
+        """Declare a table-table join, which emits an update whenever either side changes.
 
         Args:
-            other: the right table.
-            by: the field of this table's values that has the right table's key, or a function that
-                returns the key; None joins rows with equal keys.
-            how: ``"inner"`` gives pairs only, ``"left"`` also values without a partner, with None;
-                without ``by`` there are ``"right"`` and ``"outer"`` as well.
-            name: of the join's state; None makes one from the tables' names.
+            other: The right table.
+            by: For a foreign-key join, the field of this table's values that holds the right
+                table's key, or a function that takes a value and returns that key. None joins
+                entries with equal keys, which requires co-partitioned tables.
+            how: `"inner"` emits only matches. `"left"` also emits unmatched entries of this table,
+                with None as the right value. Without `by`, `"right"` and `"outer"` are available
+                too.
+            name: The name of the join's state and internal topics. None derives it from the names
+                of the tables.
 
         Returns:
-            The topic of pairs, for an agent to read. Its keys are those of this table. Its values
-            are (left, right), or None when a pair has ended.
+            A `Topic` for agents to read, with this table's keys. Each value is a `(left, right)`
+            tuple, or None if the key no longer has a result.
         """
         return join_tables(self, other, JoinWish(by, how, name))
 
@@ -163,7 +259,15 @@ class Table(Lookups, StoredTable):
         self.combine(join_strategy)
 
     def combine(self, *_: Any, **_options: Any) -> NoReturn:
-        """Refuse these operators, which exist in Faust and do nothing there."""
+        """Not supported, like `&`, `left_join`, `inner_join` and `outer_join`. Use `join`.
+
+        Args:
+            *_: Ignored.
+            **_options: Ignored.
+
+        Raises:
+            ConfigError: Always.
+        """
         raise ConfigError(
             f"Table {self.name}: combine, &, left_join, inner_join and outer_join do nothing in "
             "Faust, and are not here either. Nothing was consumed. Use orders.join(customers, "

@@ -29,7 +29,12 @@ _CLOCKS = {"event": Clock.TASK, "wall": Clock.WALL}
 
 
 class Timer(NamedTuple):
-    """A timer that is set: its time, in seconds since 1970, and its value."""
+    """A pending timer, as `Timers` returns it.
+
+    Attributes:
+        at: The time for which the timer is set, in seconds since the Unix epoch.
+        value: The value that will be passed to `on_due`.
+    """
 
     at: float
     value: Any
@@ -68,18 +73,13 @@ class TimerPartition(TimedPartition):
 
 
 class Timers(Table):
-    """Timers by key. Made by ``app.Timers``; reads like a table of `Timer`.
+    """Per-key timers that are stored as state. `App.Timers` returns this object.
 
-    Args:
-        app: the application.
-        grace: how long after its time a timer fires, in seconds or as a timedelta, so that late
-            records can still cancel it.
-        clock: ``"event"`` or ``"wall"``.
+    Each key has at most one timer. Change timers with `set` and `cancel`. Read them as in a `Table`
+    whose values are `Timer` objects: with `get`, `items`, `lookup` or `key in timers`.
+
+    Internal:
         ahead_ms: how long after its record each timer is set for, if that is always the same.
-        options: of a table.
-
-    Raises:
-        ConfigError: an argument is wrong; nothing was consumed.
     """
 
     callback = "on_due"
@@ -121,15 +121,17 @@ class Timers(Table):
         )
 
     def set(self, key: Any, at: Any, value: Any = None) -> None:
-        """Set the timer of a key, in place of the one that it has.
+        """Set the timer of a key, replacing any pending timer of that key.
 
         Args:
-            key: one that tables may have.
-            at: seconds since 1970, or a datetime; without a zone it is one of UTC. A timer for
-                the past fires at the end of the epoch.
-            value: for the callback.
+            key: The key, of any type that a table accepts.
+            at: The time, in seconds since the Unix epoch or as a `datetime`. A naive `datetime` is
+                UTC. The time may be in the past.
+            value: The value to pass to `on_due`.
 
-            OutsideRecord, StaleAttempt: as for writes to a table.
+        Raises:
+            ValueError: `at` is not a valid time.
+            OutsideRecord: The method was called outside an agent or callback.
         """
         at_s = seconds_of(at)
         if not abs(at_s) < _TIMES_S:
@@ -150,7 +152,11 @@ class Timers(Table):
         return Span(at_ms, due_ms, None if value is None else part.codec.row_of(value))
 
     def cancel(self, key: Any) -> None:
-        """Delete the timer of a key, if it has one."""
+        """Delete the pending timer of a key, if there is one.
+
+        Args:
+            key: The key of the timer.
+        """
         part = cast("TimerPartition", self.part_for_write())
         part.keep(part.timed_cell(key), ())
 

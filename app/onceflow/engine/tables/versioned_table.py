@@ -225,7 +225,7 @@ def _ms_until(at_s: float) -> int:
 
 
 class KeyVersions:
-    """The past and present values of a key: what ``table[key]`` returns."""
+    """The current and past values of one key. `table[key]` of a `VersionedTable` returns it."""
 
     __slots__ = ("_key", "_table")
 
@@ -234,43 +234,61 @@ class KeyVersions:
         self._key = key
 
     def at(self, moment: Any) -> Any:
-        """Return the value at a time, or else the table's default, or None.
+        """Return the value that the key had at a time.
+
+        If the key had no value, the result is the table's default, or None.
 
         Args:
-            moment: seconds since 1970, or a datetime; without a zone it is one of UTC.
+            moment: Seconds since the Unix epoch, or a `datetime`. A naive `datetime` is UTC.
 
         Raises:
-            HistoryGone: ``moment`` is further back than the table's ``history``, and the value has
-                changed since.
-            ValueError: ``moment`` is no time.
+            HistoryGone: `moment` is older than the table's `history`, and the value has changed
+                since then.
+            ValueError: `moment` is not a valid time.
         """
         return self._table.value_at(self._key, moment)
 
     def value(self) -> Any:
-        """Return the value at the time of the current record, or now outside of records."""
+        """Return the value at the current record's event time, or outside an agent as `now`."""
         return self.at(self._table.moment())
 
     def now(self) -> Any:
-        """Return the value by the system clock."""
+        """Return the value at the current wall-clock time."""
         table = cast("Any", self._table)
         return self.at(table._relative_now())  # noqa: SLF001 - Faust's own
 
     def delta(self, d: Any) -> Any:
-        """Return the value ``d`` seconds before the time that `value` uses."""
+        """Return the value at an earlier time.
+
+        Args:
+            d: How far to go back from the time that `value` uses, in seconds or as a `timedelta`.
+        """
         return self.at(self._table.moment() - want_seconds(d))
 
 
 class VersionedTable(Table):
-    """A table that keeps past values.
+    """A table that keeps past values, for temporal (as-of) joins.
 
-    Args:
-        app: the application.
-        history: how long a value is kept in event time after it has changed, in seconds or as a
-            timedelta. Present values are kept for ever.
-        options: of a table.
+    `app.Table(name, history=...)` returns it. The table is written only by the topic that is passed
+    to `follow`, and it cannot have windows. `table[key]` returns a `KeyVersions` object. A replaced
+    value is kept for `history` of event time, and the current value is kept forever.
 
-    Raises:
-        ConfigError: an argument is wrong, or goes with other tables only; nothing was consumed.
+    Example:
+        ```python
+        import onceflow
+
+        app = onceflow.App("shop")
+        prices = app.Table("prices", history=86400).follow(app.topic("prices", key_type=str))
+        orders = app.topic("orders", key_type=str, value_serializer="json")
+        valued = app.topic("valued", key_type=str, value_serializer="json")
+
+
+        @app.agent(orders, after=[prices])
+        async def value(stream):
+            async for item, order in stream.items():
+                price = prices[item].at(order["placed_at"])
+                await valued.send(key=item, value={**order, "price": price})
+        ```
     """
 
     def __init__(self, app: AppT, *, history: Any, **options: Any) -> None:
@@ -307,7 +325,15 @@ class VersionedTable(Table):
         )
 
     def follow(self, topic: Any) -> Self:
-        """Keep the changes of a topic, each at its time; as `Table.follow`."""
+        """Materialize a topic in this table, with each record as a version at its event time.
+
+        Args:
+            topic: The source topic, with the same partition count as the table. If it is compacted,
+                its `min.compaction.lag.ms` should be at least `history`.
+
+        Returns:
+            This table.
+        """
         follow_topic(self, topic, keep_versions)
         return self
 
