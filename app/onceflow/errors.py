@@ -1,34 +1,7 @@
-"""Every public exception, classed by the reaction that is expected.
+"""The exceptions of onceflow. The class of an error determines the reaction and the exit code.
 
-    OnceflowError
-    ├── ConfigError            the user fixes it; exit 2
-    │   └── TopologyError      topics, partition counts or co-partitioning do not fit; exit 2
-    │       └── NameRefused    Kafka makes no topic of this name; what needs it stands still
-    ├── Unreachable            Kafka (or the group) does not answer; exit 3, start again later
-    │   └── ParticipantUnavailable  a two-phase sink does not answer; it is tried again
-    ├── RecordError            one record is to blame; the agent's on_error decides
-    │   ├── DeserializationError
-    │   │   └── ColumnDecodeError  the same, found while a batch was read as columns
-    │   ├── HistoryGone        a table was asked for a value that it does not know any more
-    │   ├── ProcessingError
-    │   ├── RowsRefused        a two-phase sink refused rows because of their data
-    │   └── SerializationError
-    ├── Unanswered             no worker could answer a question about a row; see its status
-    ├── ApplicationEnded       an error ended it, and not the process; start the process again
-    ├── OutsideRecord          a table write or a wait that needs a record, or must not have one
-    ├── StaleAttempt           a ghost of an aborted attempt; its work is dropped, nothing to do
-    ├── TransactionAborted     abort and replay; the engine does it
-    ├── OutcomeUnknown         a commit's or abort's answer is unknown; fence, then read the marker
-    ├── Superseded             a two-phase sink takes nothing more of this incarnation; start again
-    ├── Fenced                 another incarnation owns our partitions; exit 4
-    ├── StandsStill            work waits and does not move; exit 1, start again
-    ├── LaterVersion           rows in Kafka are of a later version of ours; exit 1, run that one
-    ├── StorageFailed          the local disk takes no writes; exit 1, free or mend it, start again
-    ├── TaskCorrupted          wipe the local store of those tasks and restore
-    └── DataAtRisk             offsets or topics are not what was committed; exit 4, see the message
-    InvariantViolation         a bug of ours: the worker stops, because wrong output is worse
-
-Messages say what happened, what it means for correctness, and what to do.
+The manual's reference, with the class hierarchy, is generated from the docstrings below (``make
+reference``). A message says what happened, what it means for the data, and what to do.
 """
 
 from __future__ import annotations
@@ -37,53 +10,78 @@ from collections.abc import Sequence
 
 
 class OnceflowError(Exception):
-    """Root of all errors that reach a user. Not raised itself."""
+    """Base class of the errors that onceflow reports to users. It is never raised itself.
+
+    Attributes:
+        exit_code: the exit code of a worker or command that ends with this error.
+    """
 
     exit_code = 1
 
 
 class ConfigError(OnceflowError):
-    """A setting or argument is wrong. Reaction: correct it; nothing was consumed or written."""
+    """A setting or an argument is invalid.
+
+    Correct it as the message says. A restart with the same configuration fails again.
+    """
 
     exit_code = 2
 
 
 class TopologyError(ConfigError):
-    """Topics, partition counts or subscriptions do not fit. Reaction: as the message says."""
+    """Topics, partition counts or subscriptions do not fit the application.
+
+    For example, topics that must be co-partitioned have different partition counts. Change the
+    topics or the program as the message says.
+    """
 
 
 class NameRefused(TopologyError):
-    """Kafka makes no topic of this name. Reaction: give it another one, and start again."""
+    """Kafka cannot create a topic with this name.
+
+    The agents that need the topic do not run. Rename the topic and restart the worker.
+    """
 
 
 class Unreachable(OnceflowError):
-    """A server does not answer within the bound. Reaction: check it, then start again."""
+    """Kafka, the coordinator cluster or another server did not respond within the timeout.
+
+    Check the server and the network, and try again.
+    """
 
     exit_code = 3
 
 
 class ParticipantUnavailable(Unreachable):
-    """A two-phase sink gave no answer, or an unknown one. Reaction: try again, with back-off.
+    """A sink did not respond, or the result of a request to it is unknown.
 
-    A branch that was being prepared may exist; the next attempt first finds it and rolls it back.
+    A custom sink raises this error to have the worker retry with backoff. If a two-phase-commit
+    sink was preparing a transaction, that transaction may exist; the next attempt looks for it
+    first and rolls it back.
     """
 
 
 class RecordError(OnceflowError):
-    """One record is to blame. Reaction: the agent's ``on_error`` policy."""
+    """Base class of the errors that are caused by a single record.
+
+    The error policy of the agent (``on_error``) decides whether the record is retried,
+    dead-lettered or skipped, or whether the worker stops.
+    """
 
 
 class DeserializationError(RecordError):
-    """A key or value could not be decoded."""
+    """The key or value of a record could not be deserialized."""
 
 
 class ColumnDecodeError(DeserializationError):
-    """One record of a batch could not be read as columns; nothing of the batch took effect.
+    """A record of a batch could not be decoded into columns.
+
+    No record of the batch has taken effect.
 
     Attributes:
-        index: which record of the batch, from 0.
-        offset: the record's own Kafka offset.
-        partition: its topic and the partition's number; None if that is not known.
+        index: the position of the record in the batch, from 0.
+        offset: the Kafka offset of the record.
+        partition: the topic and partition number of the record, or None if they are unknown.
     """
 
     def __init__(
@@ -96,23 +94,23 @@ class ColumnDecodeError(DeserializationError):
 
 
 class HistoryGone(RecordError):
-    """A table was asked for a value at a time before its ``history`` begins."""
+    """A lookup in a versioned table asked for a time before the start of its ``history``."""
 
 
 class ProcessingError(RecordError):
-    """An agent raised, or took longer than the record bound."""
+    """An agent or a callback raised, or exceeded the processing timeout ``record_bound_s``."""
 
 
 class RowsRefused(RecordError):
-    """A two-phase sink refused rows because of their data (constraint, type, overflow).
+    """A sink rejected rows because of their data, such as a constraint violation or a wrong type.
 
-    Nothing of the epoch was prepared there.
+    A two-phase-commit sink that raises this error has prepared nothing of the epoch.
 
     Attributes:
-        culprit: number of the refused rows among those given to ``prepare``, from 0; None if the
-            system did not report it.
-        is_lasting: whether these rows would be refused whatever else is in the system.
-        further: errors for more rows that are to blame, each with its own culprit.
+        culprit: the index of the rejected rows among those passed to ``prepare``, from 0, or None
+            if the database did not report it.
+        is_lasting: whether the rows would be rejected regardless of the other data in the sink.
+        further: errors for other rejected rows, each with its own ``culprit``.
     """
 
     def __init__(
@@ -130,20 +128,21 @@ class RowsRefused(RecordError):
 
 
 class SerializationError(RecordError):
-    """A key or value to be sent or stored could not be encoded, or is too large.
+    """A key or value to be sent or stored could not be serialized, or is too large.
 
     Attributes:
-        is_lasting: whether another try is certain to fail as well, whatever else changes.
+        is_lasting: whether a retry is certain to fail as well.
     """
 
     is_lasting = False
 
 
 class Unanswered(OnceflowError):
-    """A question about rows of a table has no answer. Reaction: by its status.
+    """An interactive query, such as ``table.lookup()``, failed.
 
     Attributes:
-        status: of HTTP. 503: ask again soon; below 500: correct the question, or a setting.
+        status: the HTTP status code. After 503, retry shortly. After a code below 500, correct the
+            query or the configuration.
     """
 
     def __init__(self, status: int, message: str) -> None:
@@ -152,81 +151,112 @@ class Unanswered(OnceflowError):
 
 
 class ApplicationEnded(OnceflowError):
-    """An error has ended the application, and not the process. Reaction: start the process again.
+    """An application that is embedded in another process, such as a web server, is not running.
 
-    Nothing is sent, processed or answered any more in a web server whose application has ended.
+    After a fatal error the process keeps running, but the application no longer sends, processes or
+    answers queries; fix the cause and restart the process. ``send()`` also raises this error while
+    the application is not the active version of a blue/green upgrade.
     """
 
 
 class OutsideRecord(OnceflowError):
-    """An operation that needs an input record was called without one, or the reverse."""
+    """An operation was called in a context in which it cannot be part of a transaction.
+
+    Some operations need a current input record: a table cannot be written from a web view or a
+    periodic task, or after its record is finished. Others cannot run while a record is processed:
+    ``ask()`` inside an agent would wait for its own transaction. The error is also raised when too
+    many sends from outside agents are waiting for a commit. The operation has no effect.
+    """
 
 
 class StaleAttempt(OnceflowError):
-    """Work of an aborted attempt or of a lost partition. Reaction: none, it is dropped."""
+    """Code is still running for an aborted transaction, or for a partition that the worker lost.
+
+    The worker discards this work, and the record is reprocessed. No action is needed.
+    """
 
 
 class TransactionAborted(OnceflowError):
-    """The Kafka transaction must be aborted and its input replayed. Reaction: the engine's."""
+    """The current Kafka transaction must be aborted and its input reprocessed.
+
+    The worker handles this error itself.
+    """
 
 
 class OutcomeUnknown(OnceflowError):
-    """A commit or abort has no certain outcome. Reaction: fence, read the marker, go by it.
+    """It is unknown whether a commit or an abort of a Kafka transaction succeeded.
 
-    Where that cannot be done in this process, it ends as for a broker that does not answer, and
-    the next incarnation does it.
+    The worker fences its producer and reads the commit marker to find out. If it cannot, it exits
+    as it does when Kafka is unreachable, and the next owner of its partitions finds out.
     """
 
     exit_code = 3
 
 
 class Superseded(OnceflowError):
-    """A two-phase sink takes no branch of this incarnation any more: another worker took it over.
+    """A two-phase-commit sink rejects this worker instance because another one has taken over.
 
-    Reaction: the worker leaves (exit 1) and is started again, as a new incarnation.
+    The worker exits. Restart it, which creates a new instance.
     """
 
 
 class Fenced(OnceflowError):
-    """Another incarnation owns what we write. Reaction: exit 4; do not restart blindly."""
+    """Another worker instance owns the partitions that this worker was writing for.
+
+    Do not restart the worker automatically. First look for a long pause of the process, or for two
+    workers with the same ``worker_id``.
+    """
 
     exit_code = 4
 
 
 class StandsStill(OnceflowError):
-    """Work waited for long without any progress, whatever the cause. Reaction: start again.
+    """The worker is stalled: work has waited for a long time without any progress.
 
-    The worker leaves (exit 1). Nothing is lost; what it had not committed is processed again.
+    The worker exits. Restart it; nothing is lost, because uncommitted records are reprocessed.
     """
 
 
 class LaterVersion(OnceflowError):
-    """Data was written by a later version of onceflow. Reaction: run that version.
+    """Stored data was written by a later version of onceflow.
 
-    The worker leaves (exit 1) and does not change the data, so that the later version can read it.
+    The worker exits without changing the data. Run the later version.
     """
 
 
 class StorageFailed(OnceflowError):
-    """The disk of the local stores is full or broken. Reaction: the worker stops (exit 1).
+    """The disk of the local state stores is full or has failed.
 
-    Nothing is lost: a store holds what its last successful apply wrote, and the rest is replayed
-    from the changelog when the worker starts again with a working disk.
+    The worker exits. Free or replace the disk and restart it. Nothing is lost: whatever the stores
+    lack is restored from the changelogs.
     """
 
 
 class TaskCorrupted(OnceflowError):
-    """A local store cannot be trusted. Reaction: wipe it and restore from the changelog."""
+    """A local state store cannot be trusted.
+
+    The store has to be deleted and restored from its changelog. The worker does that itself if it
+    finds the problem while opening the store.
+    """
 
 
 class DataAtRisk(OnceflowError):
-    """Kafka's offsets or topics are not what was committed. Reaction: exit 4, as it says."""
+    """The offsets or topics in Kafka do not match what the application committed.
+
+    Continuing could lose or duplicate records. Follow the advice in the message before you restart
+    any worker.
+    """
 
     exit_code = 4
 
 
 class InvariantViolation(Exception):
-    """A stated invariant does not hold: a bug. Reaction: the worker stops at once."""
+    """An internal consistency check failed, which is a bug in onceflow.
+
+    The worker stops immediately, so that it commits no wrong output. Keep the log and the data
+    directory, and report the bug. This class does not derive from ``OnceflowError``, so that
+    handlers of expected errors do not catch it.
+    """
 
     exit_code = 4
 

@@ -165,178 +165,213 @@ class Settings(BaseModel):
     )
 
     commit_interval_ms: Annotated[int, Field(ge=1, le=60_000)] = 100
-    """Milliseconds from the start of an epoch to its commit, unless records or bytes end it
-    sooner. Shorter is lower latency; longer is fewer transactions."""
+    """Commit interval: the milliseconds from the start of an epoch (one Kafka transaction) to its
+    commit. commit_records and commit_bytes can end an epoch sooner. A shorter interval lowers
+    latency; a longer one needs fewer transactions."""
 
     commit_interval_max_ms: Annotated[int, Field(ge=1, le=60_000)] = 2_000
-    """How many milliseconds the commit interval may grow to by itself, while agents always have
-    records and commits take more than a tenth of the time; never more than record_bound_s. Set it
-    to the value of commit_interval_ms to keep the interval as it is."""
+    """Upper limit of the adaptive commit interval, in milliseconds. The interval grows while agents
+    always have input and commits take more than a tenth of the time, but never beyond
+    record_bound_s. Set it equal to commit_interval_ms for a fixed interval."""
 
     commit_early_ms: Annotated[int, Field(ge=1, le=60_000)] = 20
-    """How many milliseconds after a commit the next one may come if no record is left to process.
-    On average there is still at most one commit per commit_interval_ms. Set it to the value of that
-    to turn early commits off."""
+    """Minimum milliseconds between two commits when the worker commits early because no input is
+    left to process. On average there is still at most one commit per commit_interval_ms. Set it
+    equal to commit_interval_ms to disable early commits."""
 
     commit_records: Annotated[int, Field(ge=1)] = 100_000
-    """Input records after which an epoch commits before its interval is over."""
+    """Number of input records after which an epoch commits before the commit interval has
+    passed."""
 
     commit_bytes: Annotated[ByteSize, Field(ge=_MIB)] = ByteSize(64 * _MIB)
-    """Bytes of outputs, sink rows and changed state after which an epoch commits before its
-    interval is over; bounds the memory that one epoch takes."""
+    """Size of output records, sink rows and changed state at which an epoch commits before the
+    commit interval has passed. It limits the memory that one epoch uses."""
 
     on_error: OnError = OnError.RETRY
-    """What happens to a record that cannot be decoded, on which an agent raises, or that takes
-    longer than the record bound: retry (then on_retries_exhausted), wait (retry without end),
-    dead_letter, stop or skip."""
+    """Error policy for a record that cannot be deserialized, makes an agent raise, or exceeds
+    record_bound_s. "retry" retries it and then applies on_retries_exhausted, "wait" retries it
+    indefinitely, "dead_letter" writes it to the dead-letter queue, "stop" stops the worker, and
+    "skip" drops it. An agent can override this setting."""
 
     on_retries_exhausted: OnRetriesExhausted = OnRetriesExhausted.DEAD_LETTER
-    """What happens to a record that failed again on every retry: dead_letter, stop or skip."""
+    """Error policy for a record that has failed all of its retries: "dead_letter" writes it to the
+    dead-letter queue, "stop" stops the worker, and "skip" drops it."""
 
     retries_max: Annotated[int, Field(ge=0, le=1_000)] = 3
-    """Retries of a failing record before on_retries_exhausted decides; counted across crashes."""
+    """Number of retries of a failing record before on_retries_exhausted applies. Attempts are
+    counted across worker crashes. An agent can override this setting."""
 
     retry_backoff_ms: Annotated[int, Field(ge=0, le=60_000)] = 100
-    """Milliseconds before the first retry of a failing record, in which its partition waits;
-    doubles with each further one."""
+    """Milliseconds before the first retry of a failing record; its partition is paused meanwhile.
+    The delay doubles with each retry, up to 5 s or this value, whichever is larger. An agent can
+    override this setting."""
 
     record_bound_s: Annotated[float, Field(gt=0, le=450)] = 15
-    """Seconds that an agent may take for one record before the record counts as failing. The
-    transaction timeout is twice this, and Kafka refuses more than 900 s by default."""
+    """Processing timeout: the seconds that an agent may spend on one record before the record
+    counts as failed. The transaction timeout is twice this value, and by default brokers reject a
+    transaction timeout above 900 s (transaction.max.timeout.ms)."""
 
     revoke_bound_s: Annotated[float, Field(gt=0, le=60)] = 5
-    """Seconds that a revoked partition may be kept to commit what is open; then it is aborted."""
+    """Seconds that a worker may take to commit its open transaction when a rebalance revokes a
+    partition. After that, the transaction is aborted."""
 
     session_timeout_ms: Annotated[int, Field(ge=6_000, le=1_800_000)] = 10_000
-    """Milliseconds without a heartbeat after which Kafka takes a worker for dead. The limits are
-    the defaults of Kafka's group.min.session.timeout.ms and group.max.session.timeout.ms."""
+    """Session timeout of the consumer group: the milliseconds without a heartbeat after which Kafka
+    considers a worker dead and reassigns its partitions. The allowed range is that of a default
+    broker (group.min.session.timeout.ms to group.max.session.timeout.ms). With
+    group_protocol=consumer, the brokers determine the session timeout instead."""
 
     worker_id: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,200}$")] | None = None
-    """Name of this worker in the consumer group, which gives it its partitions back when it starts
-    again. By default its data directory keeps one."""
+    """Name of this worker for static group membership (group.instance.id): a worker that restarts
+    under the same name gets its partitions back. By default the name is generated and stored in the
+    data directory."""
 
     on_stop: OnStop | None = None
-    """What becomes of the partitions of a worker that is stopped: leave hands them over at once,
-    stay keeps them for session_timeout_ms, until it is started again. By default leave, or stay if
-    worker_id is set. With group_protocol=consumer that alone decides."""
+    """What a worker does with its partitions on a graceful shutdown. "leave" leaves the consumer
+    group, so that they are reassigned immediately. "stay" reserves them for session_timeout_ms, so
+    that a restart causes no rebalance. The default is "stay" if worker_id is set, otherwise
+    "leave". With group_protocol=consumer, only worker_id decides."""
 
     after: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,200}$")] | None = None
-    """Id of the application from which this one takes over, as a new version of it. Until then it
-    is silent, and goes no further than that one."""
+    """Blue/green upgrade: the id of the application that this version replaces. Until the cutover,
+    this version runs in shadow mode and does not read past the committed offsets of the old
+    version."""
 
     renamed: Annotated[str, Field(pattern=r"^[^=,]+=[^=,]+(,[^=,]+=[^=,]+)*$")] | None = None
-    """Tables and agents that have another name in the application of after, as new=old,new=old."""
+    """Blue/green upgrade: the tables and agents that have a different name in the old version, as
+    "new=old,new=old"."""
 
     silent_calls: SilentCalls = SilentCalls.REFUSE
-    """What becomes of a version that follows another one and calls services, which would be called
-    again for all of the past: refuse it, or allow it."""
+    """Whether a version whose agents call external services may run in shadow mode, where it
+    repeats these calls for all of its input. With "refuse" the worker does not start; with "allow"
+    it does."""
 
     group_protocol: GroupProtocol = GroupProtocol.CLASSIC
-    """Kafka's group protocol: classic, or consumer (KIP-848, Kafka 4.3 and later)."""
+    """Consumer group protocol: "classic", or "consumer" (KIP-848), which needs Kafka 4.3 or
+    later."""
 
     http: str = "127.0.0.1:9464"
-    """host:port of the status page, /metrics and the probes, or off. A taken default takes the next
-    free port; a taken port that was set explicitly is an error."""
+    """Listen address (host:port) of the status page, /metrics and the health checks, or "off". If
+    the default port is in use, the worker takes the next free port. If an explicitly set port is in
+    use, the worker does not start."""
 
     http_tls_cert: str | None = None
-    """PEM file with the certificate, and its chain, that the HTTP server shows; without it HTTP is
-    not encrypted. Belongs together with http_tls_key."""
+    """Path of a PEM file with the TLS certificate and chain of the HTTP server. It requires
+    http_tls_key. Without it, HTTP is not encrypted."""
 
     http_tls_key: str | None = None
-    """PEM file with the key of that certificate."""
+    """Path of a PEM file with the private key for http_tls_cert."""
 
     http_token: Annotated[str | None, Field(repr=False)] = None
-    """What readers of the status page and of /metrics have to show, as a bearer token or as the
-    password of basic authentication; without it nothing. At least 16 characters."""
+    """Token of at least 16 characters that clients of the status page and /metrics must present, as
+    a bearer token or as the password of basic authentication. Without it, these endpoints need no
+    authentication."""
 
     http_token_file: str | None = None
-    """File with that token, for where secrets are mounted as files."""
+    """Path of a file that contains the value for http_token, for secrets that are mounted as
+    files."""
 
     http_exposure: HttpExposure = HttpExposure.REFUSE
-    """What becomes of an http address beyond this machine that has not both TLS and a token: refuse
-    it, or allow it, where the network keeps others out."""
+    """Whether the HTTP server may listen on an address other than loopback without both TLS and a
+    token. With "refuse" the worker does not start. Set "allow" only if the network restricts
+    access."""
 
     http_state_token_file: str | None = None
-    """File with the token that readers of tables' rows have to show, at /state/ of the HTTP server;
-    without it no rows are served. All workers have the same one, and ask each other with it."""
+    """Path of a file with the token for interactive queries (/state/). Without it, the state query
+    API is disabled. All workers need the same token, because they forward queries to each other."""
 
     http_tls_ca: str | None = None
-    """PEM file with the authority by which workers check each other's certificates; by default
-    those of the system."""
+    """Path of a PEM file with the certificate authority (CA) that workers use to verify each
+    other's certificates. By default they use the CAs of the system."""
 
     http_advertised: Annotated[str, Field(pattern=r"^https?://[^/?#@\s]+$")] | None = None
-    """URL under which other workers reach this one's HTTP server, as in https://shop-1:9464. By
-    default its address, or the machine's name if it listens on all."""
+    """URL at which other workers reach the HTTP server of this worker, such as
+    "https://shop-1:9464". By default it is the listen address, or the host name if the server
+    listens on all interfaces."""
 
     idle_after_ms: Annotated[int, Field(ge=0, le=3_600_000)] = 5_000
-    """Milliseconds that a partition has to be silent at least before event time goes on without a
-    record. If records come late anyway, it takes longer. For tables with grace."""
+    """Idle timeout: the minimum milliseconds without records before a partition counts as idle and
+    the watermark advances without it. The worker waits longer for a partition whose records have
+    arrived with a delay. It applies to tables with a grace period (grace=)."""
 
     clock_ahead_ms: Annotated[int, Field(ge=0, le=31_536_000_000)] = 3_600_000
-    """Milliseconds that a record's time may be ahead of the wall clock and still close windows of
-    tables with grace; a later one has a wrong time, counts in its windows and closes nothing."""
+    """Milliseconds by which the event time of a record may be ahead of the wall clock. A record
+    that is further ahead still counts in its windows, but does not advance the watermark and so
+    closes no window. It applies to tables with a grace period (grace=)."""
 
     state_memory_bytes: Annotated[ByteSize, Field(ge=16 * _MIB)] = ByteSize(256 * _MIB)
-    """Memory for all stores of the process together: block cache and write buffers. Rows that
-    agents have used take up to half as much again."""
+    """Memory for the RocksDB block cache and write buffers, shared by all state stores of the
+    process. The cache of table entries that agents have used takes up to half of this amount in
+    addition."""
 
     in_flight_records: Annotated[int, Field(ge=1)] = 200_000
-    """Records fetched and not yet processed at which partitions are paused."""
+    """Backpressure limit: partitions are paused when this many records have been fetched but not
+    yet processed."""
 
     in_flight_bytes: Annotated[ByteSize, Field(ge=_MIB)] = ByteSize(128 * _MIB)
-    """Bytes fetched and not yet processed at which partitions are paused."""
+    """Backpressure limit: partitions are paused when this many bytes have been fetched but not yet
+    processed."""
 
     run_records: Annotated[int, Field(ge=1)] = 2_000
-    """Records of one partition that are handed on as one run, the unit of work of an agent."""
+    """Maximum batch size: the number of consecutive records of one partition that are passed to an
+    agent as one unit of work. It must not exceed in_flight_records."""
 
     keep_past: Annotated[str, Field(pattern=r"^(off|[1-9][0-9]{0,4}[smhd])$")] = "off"
-    """How far back 'onceflow replay' and 'onceflow audit' can go, as 24h. Kafka keeps all writes of
-    tables for so long, which takes disk, and a restore reads them. off keeps none."""
+    """Retention of the state history, such as "24h" (units: s, m, h, d), or "off". It determines
+    how far back "onceflow replay" and "onceflow audit" can go. Changelogs keep every write for that
+    long, which needs disk on the brokers and makes a restore take longer."""
 
     coordinator: str | None = None
-    """Client addresses of the replicated group with the transaction register: host:port,host:port.
-    One is enough if it answers. A supervisor sets this for its workers."""
+    """Client addresses of the coordinator cluster, which logs the transactions of two-phase-commit
+    sinks, as "host:port,host:port". One reachable node is enough. A supervisor that runs a
+    coordinator sets this for its workers."""
 
     coordinator_cluster: Annotated[str, Field(min_length=1)] = "onceflow"
-    """Name of that group, which keeps clients of others out."""
+    """Name of the coordinator cluster. Its nodes reject clients that give another name."""
 
     coordinator_tls: str | None = None
-    """Folder with tls.crt, tls.key and ca.crt to speak TLS with that group."""
+    """Path of a directory with tls.crt, tls.key and ca.crt, for mutual TLS with the coordinator
+    cluster."""
 
     coordinator_token_file: str | None = None
-    """File with the token that is shown to that group."""
+    """Path of a file with the token that the worker presents to the coordinator cluster."""
 
     schema_registry: Annotated[str | None, Field(pattern="^(https?|mock)://", repr=False)] = None
-    """URL of the schema registry for topics with avro, protobuf or json-schema; a login may stand
-    in it, as in https://user:password@host."""
+    """URL of the Schema Registry for topics that use Avro, Protobuf or JSON Schema. It may contain
+    credentials for basic authentication, as in "https://user:password@host"."""
 
     schema_registry_token: Annotated[str | None, Field(repr=False)] = None
-    """What is shown to the registry as a bearer token."""
+    """Bearer token that the worker presents to the Schema Registry."""
 
     schema_registry_tls: str | None = None
-    """Folder with ca.crt to check the registry, and tls.crt and tls.key if it checks us."""
+    """Path of a directory with ca.crt, to verify the Schema Registry, and for mutual TLS also with
+    tls.crt and tls.key."""
 
     schema_subjects: Literal["topic", "record", "topic-record"] = "topic"
-    """What subjects to write with are named after: orders-value, Order or orders-Order."""
+    """Subject name strategy for writing. For a topic "orders" and a record type "Order", "topic"
+    gives the subject "orders-value", "record" gives "Order", and "topic-record" gives
+    "orders-Order"."""
 
     schema_registration: Literal["refuse", "allow"] = "refuse"
-    """Whether the schema of a class that the registry lacks may be registered: refuse or allow."""
+    """Whether a schema that the Schema Registry does not have yet is registered automatically
+    ("allow") or is an error ("refuse")."""
 
     log_format: LogFormat = LogFormat.AUTO
-    """auto, json or console; auto is console on a terminal and JSON elsewhere."""
+    """Format of log lines: "json", "console" (for people), or "auto", which is "console" on a
+    terminal and "json" elsewhere."""
 
     processes: Annotated[int, Field(ge=1, le=WORKER_PROCESSES_MAX)] = 1
-    """Worker processes that the command worker runs under one supervisor."""
+    """Number of worker processes that "onceflow worker" runs under one supervisor."""
 
     crash_point: str | None = None
-    """A testing aid: name or name:n of a crash point of the epoch, at whose n-th passing the
-    process kills itself with SIGKILL; of several processes the first, once. Never set it outside
-    tests."""
+    """Fault injection for tests, as "name" or "name:n": the process kills itself with SIGKILL when
+    it passes that point of an epoch for the n-th time. Of several processes only the first does so,
+    once. Never set it in production."""
 
     kafka: Annotated[dict[str, object], Field(repr=False)] = {}
-    """Options of librdkafka by their own names, handed to every client: kafka.security.protocol,
-    or ONCEFLOW_KAFKA__SECURITY_PROTOCOL in the environment. Those that correctness hangs on are
-    refused by the Kafka room, which knows librdkafka's names."""
+    """Configuration properties of librdkafka for all Kafka clients, such as kafka.security.protocol
+    (ONCEFLOW_KAFKA__SECURITY_PROTOCOL in the environment). Properties that exactly-once processing
+    depends on, such as isolation.level, cannot be changed."""
 
     _sources: dict[str, Source] = PrivateAttr(default_factory=dict)
 
@@ -488,7 +523,8 @@ class Settings(BaseModel):
                 "transaction_timeout_ms",
                 str(self.transaction_timeout_ms),
                 Source.DERIVED,
-                "Milliseconds after which Kafka aborts an open transaction: twice record_bound_s.",
+                "Transaction timeout: the milliseconds after which Kafka aborts an open "
+                "transaction. It is always twice record_bound_s and cannot be set.",
             )
         )
         rows.extend(
@@ -496,7 +532,7 @@ class Settings(BaseModel):
                 KAFKA_PREFIX + option,
                 _shown(option, value),
                 self.source(KAFKA_PREFIX + option),
-                "An option of librdkafka, handed to every client.",
+                "A configuration property of librdkafka for all Kafka clients.",
             )
             for option, value in sorted(self.kafka.items())
         )

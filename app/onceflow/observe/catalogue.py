@@ -102,260 +102,293 @@ LONG_BUCKETS_S = (0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 3
 
 BUILD_INFO = metric(
     "onceflow_build_info{app,worker,version,python,librdkafka}",
-    "Which application and worker run here, with which onceflow and which Kafka client.",
+    "Always 1. The labels identify the application, the worker, and the versions of onceflow, "
+    "Python and librdkafka.",
 )
 WORKER_STATE = metric(
-    "onceflow_worker_state{state}", "1 for the worker's present state, 0 for every other."
+    "onceflow_worker_state{state}", "1 for the current state of the worker, 0 for the other states."
 )
 STANDSTILL = metric(
     "onceflow_standstill_seconds",
-    "How long work has waited at one place, once that is longer than it lawfully takes; else 0.",
+    "How long the worker has been stalled: the time for which work has waited without progress, "
+    "once that exceeds the stall threshold; otherwise 0.",
 )
 POLL_INTERVAL = metric(
     "onceflow_poll_interval_seconds",
-    "Time between two polls of the consumer; max.poll.interval.ms ends the membership.",
+    "Time since the last poll of the Kafka consumer, sampled periodically. The consumer leaves "
+    "its group if this exceeds max.poll.interval.ms.",
     LONG_BUCKETS_S,
 )
 INVARIANT_VIOLATIONS = metric(
     "onceflow_invariant_violations_total",
-    "Invariants of onceflow found broken: bugs; the worker stops at each.",
+    "Failed internal consistency checks. Each is a bug in onceflow and stops the worker.",
 )
 SERIES_REFUSED = metric(
     "onceflow_metric_series_refused_total{metric}",
-    "Measurements folded into the series named other, because a metric had its most series.",
+    'Measurements recorded under the label value "other" because the metric reached its '
+    "cardinality limit.",
 )
-TASKS = metric("onceflow_tasks{role,state}", "Tasks of this worker by role and state.")
+TASKS = metric(
+    "onceflow_tasks{role,state}", "Number of tasks assigned to this worker, by role and state."
+)
 ACTIVE_ROLE = "active"
 """Role of a task that owns its partitions."""
 RECORDS_CONSUMED = metric(
     "onceflow_records_consumed_total{topic,partition}",
-    "Records handed to agents, replays of aborted attempts included.",
+    "Records passed to agents, including records reprocessed after an aborted transaction.",
 )
 RUNS_CONSUMED = metric(
     "onceflow_batches_consumed_total{topic,partition}",
-    "Batches (runs of consecutive records of one partition) handed to agents.",
+    "Batches (consecutive records of one partition) passed to agents.",
 )
 RECORDS_PRODUCED = metric(
     "onceflow_records_produced_total{topic}",
-    "Records given to the producer, those of aborted attempts included.",
+    "Records passed to the producer, including those of aborted transactions.",
 )
 RECORDS_DROPPED = metric(
-    "onceflow_records_dropped_total{reason}", "Records read that had no effect, by reason."
+    "onceflow_records_dropped_total{reason}", "Records that were consumed and dropped, by reason."
 )
 RECORD_FAILURES = metric(
     "onceflow_record_failures_total{topic}",
-    "Attempts that failed because of a record: an agent raised or took too long, a sink refused.",
+    "Failed attempts to process a record: an agent raised or timed out, or a sink rejected its "
+    "rows.",
 )
 DEAD_LETTERS = metric(
     "onceflow_dead_letters_total{topic}",
-    "Records given up and written to the dead-letter topic, by the topic they came from.",
+    "Records written to the dead-letter queue, by source topic.",
 )
 RECORD_LATENCY = metric(
     "onceflow_record_latency_seconds",
-    "From taken in to processed; one observation a batch, of its oldest record.",
+    "Time from receiving a record until it is processed, without the commit. There is one "
+    "observation per batch, for its oldest record.",
     EPOCH_BUCKETS_S,
 )
 RECORDS_IN_FLIGHT = metric(
     "onceflow_records_in_flight",
-    "Records polled and not yet processed; back-pressure pauses partitions by it.",
+    "Records fetched but not yet processed. Backpressure pauses partitions at in_flight_records.",
 )
 IN_FLIGHT_BYTES = metric(
     "onceflow_in_flight_bytes",
-    "Keys and values polled and not yet processed; back-pressure pauses partitions by it.",
+    "Size of the keys and values fetched but not yet processed. Backpressure pauses partitions at "
+    "in_flight_bytes.",
 )
 OFFSET_LAG = metric(
     "onceflow_offset_lag{topic,partition}",
-    "Offsets between what is committed and the partition's last stable offset.",
+    "Consumer lag: the offsets up to the last stable offset of the partition that are not yet "
+    "processed.",
 )
 TIME_LAG = metric(
     "onceflow_time_lag_seconds{topic,partition}",
-    "Age of the next unprocessed record by its Kafka timestamp; 0 where nothing waits.",
+    "Consumer lag in time: the age of the next unprocessed record by its Kafka timestamp, or 0 if "
+    "there is no lag.",
 )
 EVENT_TIME_WATERMARK = metric(
     "onceflow_event_time_watermark_timestamp_seconds{task,store}",
-    "Newest event time that a windowed table has seen, in Unix time; its windows close by it.",
+    "Newest event time that a windowed table has seen, as a Unix timestamp.",
 )
 WINDOWS_CLOSED = metric(
     "onceflow_windows_closed_total{store}",
-    "Windows that closed and were deleted, and timers that fired; aborted attempts included.",
+    "Windows closed and deleted, and timers fired, including those of aborted transactions.",
 )
 EVENT_CLOCK = metric(
     "onceflow_event_clock_timestamp_seconds{topic,partition}",
-    "Event time of a partition, in Unix time; windows with grace close by the least of a task.",
+    "Stream time of an input partition, as a Unix timestamp. The slowest partition determines "
+    "when windows with a grace period close.",
 )
 LATE_RECORDS = metric(
     "onceflow_late_records_total{store}",
-    "Records that came after a window of theirs was closed, those of aborted attempts included.",
+    "Late records, which arrived after one of their windows had closed, including those of "
+    "aborted transactions.",
 )
 LATE_LOOKUPS = metric(
     "onceflow_late_lookups_total{store}",
-    "Values at a time that a table did not know any more, because its history is shorter.",
+    "Lookups in a versioned table that failed because the requested time is older than its "
+    "history.",
 )
 PAIRS_JOINED = metric(
     "onceflow_pairs_joined_total{store}",
-    "Pairs that a join found; of tables, each change of one counts.",
+    "Matches emitted by a join. In a table-table join, each update of a match counts.",
 )
 JOINED_ALONE = metric(
     "onceflow_joined_alone_total{store}",
-    "Records or rows that a join gave without a partner, those of aborted attempts included.",
+    "Unmatched records or table entries emitted by a left or outer join, including those of "
+    "aborted transactions.",
 )
 ROWS_UNTOLD = metric(
     "onceflow_rows_untold{task,store}",
-    "Changed rows of a table that a join has not told all yet that name them; 1,000 at most.",
+    "Right-side updates of a foreign-key join that have not yet reached all matching left "
+    "entries. The value is capped at 1,000.",
 )
 RECORDS_WAITING = metric(
     "onceflow_records_waiting{topic}",
-    "Fetched records that wait for a table to be as far as they are (after=).",
+    "Fetched records that wait for a table to catch up with their timestamp (after= of an agent).",
 )
 WAITS_GIVEN_UP = metric(
     "onceflow_waits_given_up_total{topic}",
-    "Records that came without the changes that they had waited for, as wait= was over (after=).",
+    "Records processed before their table had caught up, because the timeout wait= expired "
+    "(after= of an agent).",
 )
 CALLS_RUNNING = metric(
     "onceflow_calls_running{agent}",
-    "Calls that run ahead of an agent (ahead=), to be compared with its at_once=.",
+    "Async I/O calls (ahead=) in progress. Compare it with the concurrency limit at_once=.",
 )
 CALL_DURATION = metric(
     "onceflow_call_duration_seconds{agent}",
-    "How long a call ahead of an agent took, whether it returned or failed.",
+    "Duration of async I/O calls (ahead=), including failed calls.",
     LONG_BUCKETS_S,
 )
 CALL_FAILURES = metric(
     "onceflow_call_failures_total{agent}",
-    "Calls ahead of an agent that raised or took longer than call_bound_s=.",
+    "Async I/O calls (ahead=) that raised or exceeded the timeout call_bound_s=.",
 )
 RECORDS_AHEAD = metric(
     "onceflow_records_ahead_total{topic}",
-    "Records with a time too far ahead of the wall clock to close windows (clock_ahead_ms).",
+    "Records that did not advance the watermark because their event time is more than "
+    "clock_ahead_ms in the future.",
 )
 TRANSACTIONS = metric(
-    "onceflow_transactions_total{outcome}", "Kafka transactions (commit epochs) by outcome."
+    "onceflow_transactions_total{outcome}", "Kafka transactions (epochs), by outcome."
 )
 TRANSACTION_DURATION = metric(
     "onceflow_transaction_duration_seconds{phase}",
-    "Time a commit epoch spends in each of its consecutive phases.",
+    "Time that an epoch spends in each phase.",
     EPOCH_BUCKETS_S,
 )
 COMMIT_EPOCH_DURATION = metric(
     "onceflow_commit_epoch_duration_seconds",
-    "Length of whole commit epochs: the sum of their phases.",
+    "Total duration of an epoch, which is the sum of its phases.",
     EPOCH_BUCKETS_S,
 )
 TRANSACTION_OPEN_AGE = metric(
     "onceflow_transaction_open_age_seconds",
-    "Time since the open Kafka transaction was empty; transaction.timeout.ms ends it by force.",
+    "Age of the open Kafka transaction, measured from when it was last empty. Kafka aborts it at "
+    "the transaction timeout.",
 )
 LAST_COMMIT = metric(
     "onceflow_last_commit_timestamp_seconds{task}",
-    "When the task's work was last committed, in Unix time.",
+    "Time of the last commit of the task, as a Unix timestamp.",
 )
 GATE_CLOSED_RATIO = metric(
     "onceflow_gate_closed_ratio",
-    "Share of the last ten seconds in which the gate was closed and no record was processed.",
+    "Fraction of the last ten seconds in which processing was paused for commits.",
 )
 GATE_CLOSED_SECONDS = metric(
-    "onceflow_gate_closed_seconds_total", "Time with the gate closed for the end of commit epochs."
+    "onceflow_gate_closed_seconds_total", "Total time for which processing was paused for commits."
 )
 REBALANCES = metric(
     "onceflow_rebalances_total{kind}",
-    "Changes of this worker's assignment, by what they did to it.",
+    "Changes of the partition assignment of this worker, by kind.",
 )
 REBALANCE_DURATION = metric(
     "onceflow_rebalance_duration_seconds",
-    "From the group protocol's call until this worker's part of it was done.",
+    "Time from a rebalance notification until this worker has handled it. For an assignment, it "
+    "ends when processing starts.",
     LONG_BUCKETS_S,
 )
 RESTORE_REMAINING = metric(
     "onceflow_restore_remaining_records{task,store}",
-    "Changelog records still to be replayed before the task can run.",
+    "Changelog records that remain to be restored before the task can run.",
 )
-STORE_BYTES = metric("onceflow_store_bytes{task,store}", "Size of a table's data on disk.")
+STORE_BYTES = metric(
+    "onceflow_store_bytes{task,store}", "Size of the state store of a table on disk."
+)
 DATA_DIRECTORY_FREE = metric(
     "onceflow_data_directory_free_bytes",
-    "Space left where the stores are; a full disk ends the worker, and nothing is lost.",
+    "Free space on the file system of the state stores. A full disk stops the worker without data "
+    "loss.",
 )
 ROCKSDB_MEMTABLES = metric(
-    "onceflow_rocksdb_memtables_bytes{task,store}", "Memory in a table's write buffers."
+    "onceflow_rocksdb_memtables_bytes{task,store}",
+    "Memory used by the RocksDB write buffers (memtables) of a table.",
 )
 ROCKSDB_PENDING_COMPACTION = metric(
     "onceflow_rocksdb_pending_compaction_bytes{task,store}",
-    "Bytes that compaction has still to rewrite; writes stall when it grows without end.",
+    "Bytes that RocksDB compaction still has to rewrite. Writes stall if this keeps growing.",
 )
 ROCKSDB_BACKGROUND_ERRORS = metric(
     "onceflow_rocksdb_background_errors{task,store}",
-    "Errors of RocksDB's flushes and compactions since the store was opened; any is a disk fault.",
+    "Errors in RocksDB flushes and compactions since the store was opened. Any error indicates a "
+    "disk fault.",
 )
 ROCKSDB_BLOCK_CACHE = metric(
     "onceflow_rocksdb_block_cache_bytes",
-    "Memory in the block cache that all stores of the process share.",
+    "Memory used by the RocksDB block cache, which all state stores of the process share.",
 )
 BRANCHES_IN_DOUBT = metric(
     "onceflow_branches_in_doubt",
-    "Commit epochs of this worker that are prepared in two-phase sinks, or may be, and not ended.",
+    "Epochs of this worker that are, or may be, prepared in two-phase-commit sinks and are not "
+    "yet committed or rolled back there.",
 )
 BRANCH_OLDEST_AGE = metric(
     "onceflow_branch_oldest_age_seconds",
-    "Age of the oldest of them; above some seconds a sink does not answer.",
+    "Age of the oldest in-doubt transaction of this worker. More than a few seconds means that a "
+    "sink is not responding.",
 )
 PARTITIONS_HELD_BACK = metric(
     "onceflow_partitions_held_back",
-    "Partitions that are not read because a two-phase sink does not take their rows.",
+    "Input partitions that are paused because a two-phase-commit sink does not accept their rows.",
 )
 BRANCH_PREPARE_DURATION = metric(
     "onceflow_branch_prepare_seconds{participant}",
-    "Time that a two-phase sink takes to write and prepare the rows of an epoch.",
+    "Time that a two-phase-commit sink takes to write and prepare the rows of an epoch.",
     EPOCH_BUCKETS_S,
 )
 BRANCH_COMMIT_DURATION = metric(
     "onceflow_branch_commit_seconds{participant}",
-    "Time from the decision until a two-phase sink shows the rows, repetitions included.",
+    "Time from the Kafka commit until the rows are visible in a two-phase-commit sink, including "
+    "retries.",
     EPOCH_BUCKETS_S,
 )
 BRANCHES_RESOLVED = metric(
     "onceflow_branches_resolved_total{outcome}",
-    "Branches that dead workers, or late PREPAREs, left in two-phase sinks, by what they came to.",
+    "Prepared transactions resolved in two-phase-commit sinks after a worker died or a PREPARE "
+    "arrived late, by outcome.",
 )
 PARTICIPANT_FAILURES = metric(
     "onceflow_participant_failures_total{participant}",
-    "Calls that a two-phase sink did not answer, or not for sure; they are tried again.",
+    "Requests to a two-phase-commit or outbox sink that got no response or have an unknown "
+    "result. They are retried.",
 )
 OUTBOX_LAG = metric(
     "onceflow_outbox_lag{sink}",
-    "Messages that are committed in Kafka and not applied by this worker's outbox sinks; an epoch's"
-    " marker counts as one.",
+    "Outbox messages that are committed in Kafka but that this worker has not yet applied to the "
+    "sink. The transaction marker of an epoch counts as one.",
 )
 OUTBOX_TIME_LAG = metric(
     "onceflow_outbox_lag_seconds{sink}",
-    "Age of the oldest message that an outbox sink could not apply yet; 0 where nothing waits.",
+    "Age of the oldest outbox message that could not be applied yet, or 0 if there is none.",
 )
 OUTBOX_APPLY_DURATION = metric(
     "onceflow_outbox_apply_seconds{sink}",
-    "Time that the target of an outbox sink takes for one local transaction.",
+    "Duration of one local transaction in the target of an outbox sink.",
     EPOCH_BUCKETS_S,
 )
 OUTBOX_APPLIED = metric(
     "onceflow_outbox_applied_total{sink}",
-    "Messages applied by outbox sinks, a yield each unless it is long.",
+    "Outbox messages applied to the sink. Each yield of an agent is one message, unless it is "
+    "large.",
 )
 OUTBOX_REFUSED = metric(
     "onceflow_outbox_refused_total{sink}",
-    "Messages that the target of an outbox sink refused for their data, and that were kept aside.",
+    "Outbox messages that the target rejected because of their data, and that were set aside.",
 )
 HEURISTIC_OUTCOMES = metric(
     "onceflow_heuristic_outcomes_total",
-    "Branches found lost, or ended against what Kafka decided; the worker stops at each.",
+    "Heuristic outcomes: prepared transactions that a sink lost, or ended contrary to the outcome "
+    "in Kafka. Each stops the worker.",
 )
 COORDINATOR_CONNECTED = metric(
     "onceflow_coordinator_connected",
-    "1 if the coordinator's group answered what it was told last, 0 if not.",
+    "1 if the coordinator cluster responded to the last report of this worker, otherwise 0.",
 )
 COORDINATOR_WAITING = metric(
     "onceflow_coordinator_waiting",
-    "Changes of two-phase epochs that the coordinator's group was not told yet.",
+    "Status changes of two-phase-commit transactions that are queued for the coordinator cluster.",
 )
 COORDINATOR_LOST = metric(
     "onceflow_coordinator_lost_total",
-    "Changes that its register lacks: the worker had no room for them, or the group refused them.",
+    "Status changes that are missing from the coordinator's transaction log, because the worker's "
+    "queue was full or the coordinator rejected them.",
 )
 
 CATALOGUE: tuple[MetricSpec, ...] = tuple(
@@ -365,10 +398,11 @@ CATALOGUE: tuple[MetricSpec, ...] = tuple(
 
 AUDIT_DIFFERENCES = metric(
     "onceflow_audit_differences{app}",
-    "Rows that are not what the records make of them, by the last 'onceflow audit'.",
+    "Table entries that differ from the state recomputed from the input, in the last audit.",
 )
 AUDIT_TIMESTAMP = metric(
-    "onceflow_audit_timestamp_seconds{app}", "When that audit ended, in Unix time."
+    "onceflow_audit_timestamp_seconds{app}",
+    "Time at which the last audit finished, as a Unix timestamp.",
 )
 
 AUDIT_CATALOGUE = (AUDIT_DIFFERENCES, AUDIT_TIMESTAMP)
@@ -379,61 +413,68 @@ PREFIX = "onceflow_meta_"
 
 MEMBER_INFO = metric(
     "onceflow_meta_info{cluster,member,engine,version}",
-    "Which member of which group answers here, and what it runs.",
+    "Always 1. The labels identify the coordinator cluster, the node, its consensus protocol and "
+    "its onceflow version.",
 )
 MEMBER_ROLE = metric(
     "onceflow_meta_role{role}",
-    "1 for the member's present role, 0 for every other; a group has one leader.",
+    "1 for the current role of the node, 0 for the other roles. A healthy cluster has one leader.",
 )
 MEMBER_APPEND_DURATION = metric(
     "onceflow_meta_append_seconds",
-    "From handing a write to the disk until it is durable; one observation a write, not a command.",
+    "Time from submitting a log write until it is durable. There is one observation per write, "
+    "which can hold many commands.",
     (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0),
 )
 
 
 _MEANINGS = {
-    "is_leader": "1 while this member leads.",
-    "term": "The present term (the number of the promised ballot with Paxos).",
-    "commit_index": "Last entry that is known to be committed.",
-    "applied_index": "Last entry that the state reflects.",
-    "apply_lag": "Entries that are known to be committed and are not applied here.",
-    "log_entries": "Entries that the log keeps; a snapshot drops those below it.",
-    "sessions": "Sessions of clients, each of which remembers its last answers.",
-    "clients": "Connections of clients.",
-    "connected_peers": "Other members that this one has a connection to.",
-    "waiting_command_bytes": "Commands that wait to be proposed or applied.",
-    "disk_wait_seconds": "Age of the oldest write under way; 0 if none is.",
-    "disk_free_bytes": "Space left where the member's data is.",
-    "disk_writes_total": "Writes handed to the disk.",
-    "disk_syncs_total": "Syncs of the disk; under load one covers many writes.",
-    "disk_stalls_total": "Times that the disk took so long that the member fell silent.",
-    "commands_total": "Commands of clients that were proposed here and applied.",
-    "entries_applied_total": "Entries of the log that were applied.",
-    "queries_total": "Reads of clients.",
-    "read_rounds_total": "Rounds that confirmed linearizable reads; each serves all that waited.",
-    "refused_not_leader_total": "Requests refused because this member does not lead.",
-    "refused_overloaded_total": "Requests refused because too much waits.",
-    "refused_other_total": "Requests refused for other reasons.",
-    "proposals_dropped_total": "Proposals that the engine did not take.",
-    "peer_messages_received_total": "Messages of other members.",
-    "peer_messages_refused_total": "Messages of members that are not to be listened to.",
-    "peer_messages_dropped_total": "Messages to members that a full or broken connection lost.",
-    "connections_refused_total": "Connections refused: wrong group, member, certificate or token.",
-    "elections_won_total": "Elections that this member won.",
-    "leader_changes_total": "Changes of the leader that this member saw, a lost one included.",
-    "snapshots_taken_total": "Snapshots of the state that were written.",
-    "snapshots_sent_total": "Snapshots sent to members that were far behind.",
-    "snapshots_received_total": "Snapshots received because this member was far behind.",
+    "is_leader": "1 while this node is the leader, otherwise 0.",
+    "term": "The current Raft term, or the number of the promised ballot with Paxos.",
+    "commit_index": "Index of the last log entry that is known to be committed.",
+    "applied_index": "Index of the last log entry applied to the state machine.",
+    "apply_lag": "Committed log entries that this node has not applied yet.",
+    "log_entries": "Entries in the log. A snapshot truncates the entries that it covers.",
+    "sessions": "Client sessions. Each stores its last responses to deduplicate retries.",
+    "clients": "Open client connections.",
+    "connected_peers": "Other nodes to which this node is connected.",
+    "waiting_command_bytes": "Size of the commands that wait to be proposed or applied.",
+    "disk_wait_seconds": "Age of the oldest disk write in progress, or 0 if there is none.",
+    "disk_free_bytes": "Free space on the file system of the data directory.",
+    "disk_writes_total": "Writes submitted to the disk.",
+    "disk_syncs_total": "Disk syncs. Under load, one sync covers many writes.",
+    "disk_stalls_total": "Disk stalls during which this node stopped sending to its peers.",
+    "commands_total": "Client commands that this node proposed and applied.",
+    "entries_applied_total": "Log entries applied to the state machine.",
+    "queries_total": "Read requests from clients.",
+    "read_rounds_total": "Quorum rounds for linearizable reads. One round serves all waiting "
+    "reads.",
+    "refused_not_leader_total": "Requests rejected because this node is not the leader.",
+    "refused_overloaded_total": "Requests rejected because this node is overloaded.",
+    "refused_other_total": "Requests rejected for other reasons.",
+    "proposals_dropped_total": "Proposals that the consensus protocol dropped.",
+    "peer_messages_received_total": "Messages received from other nodes.",
+    "peer_messages_refused_total": "Messages from other nodes that this node rejected.",
+    "peer_messages_dropped_total": "Messages to other nodes lost on a full or broken connection.",
+    "connections_refused_total": "Connections rejected for a wrong cluster name, node id, "
+    "certificate or token.",
+    "elections_won_total": "Leader elections that this node won.",
+    "leader_changes_total": "Leader changes that this node saw, including the loss of a leader.",
+    "snapshots_taken_total": "Snapshots of the state machine that this node wrote.",
+    "snapshots_sent_total": "Snapshots sent to nodes that lagged too far to catch up from the log.",
+    "snapshots_received_total": "Snapshots received because this node lagged too far to catch up "
+    "from the log.",
     "snapshot_failures_total": "Snapshots that could not be written or sent.",
-    "turns_total": "Turns of the member's loop.",
-    "open_transactions": "Two-phase epochs on record that have not ended.",
-    "oldest_open_begun_timestamp_seconds": "When the oldest of them began, in Unix time; 0 if "
-    "none is open.",
-    "heuristic_transactions": "Epochs on record that a sink ended against Kafka's decision.",
-    "contradicted_decisions_total": "Decisions reported to the register that contradict a "
-    "recorded one.",
-    "recorded_workers": "Workers whose lease in the register has not run out.",
+    "turns_total": "Iterations of the main loop of this node.",
+    "open_transactions": "Two-phase-commit transactions in the transaction log that have not "
+    "ended.",
+    "oldest_open_begun_timestamp_seconds": "Start of the oldest open transaction, as a Unix "
+    "timestamp, or 0 if none is open.",
+    "heuristic_transactions": "Transactions in the transaction log that a sink ended contrary to "
+    "the outcome in Kafka.",
+    "contradicted_decisions_total": "Reported transaction outcomes that contradict an outcome in "
+    "the transaction log.",
+    "recorded_workers": "Workers whose lease at the coordinator has not expired.",
 }
 
 MEMBER_NUMBERS = tuple(metric(PREFIX + name, meaning) for name, meaning in _MEANINGS.items())

@@ -1,7 +1,10 @@
-"""Names of the events that onceflow logs; renaming one breaks searches for it.
+"""The events that onceflow logs. Their names are an interface: people search and alert by them.
 
-Each is a constant in snake_case and never a formatted sentence: what varies goes into keys.
-Only changes of state are logged at INFO, so that a worker in steady state is silent.
+Each name is a constant in snake_case, never a formatted sentence: whatever varies goes into keys.
+Only changes of state are logged at INFO, so a worker in a steady state logs nothing.
+
+The manual's reference is generated from the docstrings below (``make reference``). Each has the
+form ``level: meaning``, followed by a paragraph ``Action: ...`` for all warnings and errors.
 """
 
 from __future__ import annotations
@@ -10,90 +13,434 @@ from enum import StrEnum
 
 
 class LogEvent(StrEnum):
-    """Every event's name."""
+    """The name of every event."""
 
     LIBRARY_LOG = "library_log"
-    """A line of Faust, librdkafka or another library; its sentence is in ``message``."""
+    """any: A log line of Faust, librdkafka, another library or your own program. Its text is in
+    ``message``, and its origin in ``logger``."""
 
     HTTP_LISTENING = "http_listening"
+    """info: The HTTP server for the status page, metrics and health checks listens at ``url``."""
+
     HTTP_PORT_TAKEN = "http_port_taken"
+    """warning: The default HTTP address is in use, or another application in this process uses the
+    configured address. The worker listens on the port in ``used`` instead.
+
+    Action: Set ``ONCEFLOW_HTTP`` to choose the address."""
+
     HTTP_STOPPED = "http_stopped"
+    """debug: The HTTP server has stopped."""
+
     ROWS_IN_CLEAR = "rows_in_clear"
+    """warning: ``http_advertised`` is an ``http://`` URL whose host is not loopback, so workers
+    forward interactive queries, with their token and results, unencrypted.
+
+    Action: Advertise an ``https://`` URL. If the network restricts access, set
+    ``http_exposure=allow``."""
+
     WEB_PORT_TAKEN = "web_port_taken"
+    """warning: The default port of Faust's web server is in use. The web views are served on the
+    port in ``used`` instead.
+
+    Action: Set Faust's ``web_port``, or ``web_enabled=False`` if the application has no web
+    views."""
 
     WORKER_STARTED = "worker_started"
+    """info: The worker has started. The line has the brokers, the data directory, and the versions
+    of onceflow and librdkafka."""
+
     WORKER_STOPPING = "worker_stopping"
+    """info: The worker has begun a graceful shutdown: it finishes the records in progress and
+    commits."""
+
     WORKER_STOPPED = "worker_stopped"
+    """info: The worker has stopped."""
+
     WORKER_FAILED = "worker_failed"
+    """critical: An error stops the worker. ``error`` has the cause, and ``exit_code`` the exit
+    code. Committed results are not affected.
+
+    Action: Follow the advice in ``error``. After exit code 4, do so before you restart any
+    worker."""
+
     STANDS_STILL = "stands_still"
+    """error: The worker is stalled: work has waited without progress for longer than the stall
+    threshold, which is 135 s with default settings. The readiness check fails. If the stall lasts
+    five times as long, the worker exits with code 1, unless it is waiting for Kafka or a sink.
+
+    Action: ``error`` says what is waiting. Check that agent, broker or sink."""
+
     RUN_GOES_ON = "run_goes_on"
+    """info: Progress of a bounded run (``--until-end``). ``left`` is the amount of remaining work,
+    and ``of`` says where it is."""
+
     RUN_OVER = "run_over"
+    """info: A bounded run (``--until-end``) has processed and committed all of its input."""
+
     INVARIANT_VIOLATED = "invariant_violated"
+    """critical: An internal consistency check failed, which is a bug in onceflow. The open
+    transaction is not committed, and the worker exits with code 4.
+
+    Action: Keep the log and the data directory, and report the bug."""
 
     PARTITIONS_ASSIGNED = "partitions_assigned"
+    """info: A rebalance assigned ``partitions`` to this worker."""
+
     PARTITIONS_REVOKED = "partitions_revoked"
+    """info: A rebalance revoked ``partitions`` from this worker."""
+
     PARTITIONS_LOST = "partitions_lost"
+    """warning: The worker lost its partitions because Kafka received no heartbeat for
+    ``session_timeout_ms``. Their new owners reprocess the uncommitted records.
+
+    Action: If it repeats, look for CPU starvation, a slow network, or agents that block the event
+    loop."""
+
     PARTITIONS_SETTLING = "partitions_settling"
+    """warning: A rescale is not finished. The new partitions of ``topics`` are not consumed yet,
+    and the watermark does not advance, so windows stay open.
+
+    Action: Run ``onceflow rescale`` again with ``--execute`` once it reports that it can finish."""
+
     ROLE_CHANGED = "role_changed"
+    """info: The role of this version in a blue/green upgrade has changed. ``role`` is ``speaks``
+    (active), ``follows`` (shadow mode), ``finishes`` (draining), ``ready`` (about to become active)
+    or ``rests`` (inactive). ``other`` is the id of the other version."""
+
     PAST_NOT_KEPT = "past_not_kept"
+    """warning: ``keep_past`` is set, but the state history cannot be recorded. Processing
+    continues, but ``onceflow replay`` cannot go back to this period.
+
+    Action: Grant the ACLs to create ``topic`` and to alter the configuration of the changelog
+    topics, or configure the topics as ``action`` says."""
+
     TASK_TAKEN_OVER = "task_taken_over"
+    """info: The worker has become the owner of ``task``. The previous owners in ``fenced`` can no
+    longer commit for its partitions."""
+
     TASK_RESTORING = "task_restoring"
+    """info: Progress of a state restore: ``remaining`` changelog records are still to be read."""
+
     TASK_RESTORED = "task_restored"
+    """info: The state stores of ``tasks`` have been restored from their changelogs, which took
+    ``elapsed_s`` seconds."""
+
     TASK_RUNNING = "task_running"
+    """info: ``task`` has started to process records."""
+
     TASK_CLOSED = "task_closed"
+    """info: ``task`` has been closed on this worker, after a rebalance or during a shutdown."""
+
     STORE_REBUILT = "store_rebuilt"
+    """warning: A local state store cannot be trusted, so it is discarded and restored from its
+    changelog.
+
+    Action: Check ``reason``. Typical causes are a data directory from another Kafka cluster, a
+    recreated topic, or a wrong system clock."""
+
     OPEN_FILES_FEW = "open_files_few"
+    """warning: The limit on open files (``allowed``) is lower than the state stores need
+    (``needed``), so large tables will be slow.
+
+    Action: Raise the limit with ``ulimit -n``, or with ``LimitNOFILE=`` in a systemd unit."""
+
     STATE_MEMORY_LOW = "state_memory_low"
+    """warning: RocksDB's indexes and filters fill more than half of the block cache. Lookups become
+    much slower once they no longer fit.
+
+    Action: Raise ``state_memory_bytes`` to the value in ``action``, or add workers."""
+
     TABLE_BEGINS_LATE = "table_begins_late"
+    """warning: A table that is materialized from a topic is incomplete. Either the application
+    consumed the topic up to ``offset`` before the table existed, or ``records`` earlier records
+    cannot be read.
+
+    Action: If the table needs these records, reprocess the topic from its beginning."""
+
     LATE_AFTER_SILENCE = "late_after_silence"
+    """warning: Records arrived late because their partition had been treated as idle, so the
+    watermark advanced and closed their windows. ``onceflow_late_records_total`` counts further late
+    records.
+
+    Action: Give the topic a longer idle timeout (``idle_after=``), or the table a longer grace
+    period (``grace=``)."""
+
     REPLICA_FOLLOWING = "replica_following"
+    """info: The local copies of global tables are catching up with their changelogs; ``remaining``
+    offsets are still to be read."""
+
     GLOBAL_TABLE_CONFLICT = "global_table_conflict"
+    """warning: One key of a global table was written from several partitions, so workers may see
+    different values for it.
+
+    Action: Give all records that write one table key the same record key."""
+
     RECORD_KEY_ELSEWHERE = "record_key_elsewhere"
+    """warning: A record is not in the partition that Kafka's Java partitioner (murmur2) chooses for
+    its key. Its topic is therefore not co-partitioned with topics that onceflow writes, and joins
+    and table lookups can miss matches.
+
+    Action: Set ``partitioner=murmur2_random`` in producers that use librdkafka, or repartition the
+    stream with ``group_by()``."""
+
     RECORD_PASSED_ON = "record_passed_on"
+    """warning: After a rescale, a producer with stale metadata wrote a record to the former
+    partition of its key. The worker forwards it to the right partition. It takes effect once, but
+    possibly after later records of its key, and other consumers of the topic see it twice.
+
+    Action: Restart the producers that still use the old partition count."""
+
     TABLE_KEY_SPLIT = "table_key_split"
+    """warning: Records from several partitions write the same table key. State is per partition, so
+    each partition has its own value and none has the total.
+
+    Action: Repartition the stream by the table's key with ``group_by()``, or use an input topic
+    with one partition. Also rename the table, because the existing partial values are not
+    merged."""
+
     TABLE_KEY_ELSEWHERE = "table_key_elsewhere"
+    """warning: An agent did not find a key because its entry is in another partition of the table.
+    An agent sees only the partition of its current record.
+
+    Action: Co-partition the stream with the table; ``action`` says how."""
+
     TABLE_ROWS_ELSEWHERE = "table_rows_elsewhere"
+    """warning: An agent iterated over a table, or took its length, and got only the entries in the
+    partition of its current record. A ranking or a total therefore lacks the other partitions.
+
+    Action: None if a result per partition is intended. Otherwise use a ``GlobalTable`` or a table
+    with one partition. A periodic task or a web view sees all partitions of its own worker."""
+
     TABLE_WAIT_OVER = "table_wait_over"
+    """warning: Records were processed although the tables in their agent's ``after=`` had not
+    caught up, because the timeout ``wait=`` expired. ``onceflow_waits_given_up_total`` counts these
+    records.
+
+    Action: Find out what delays the topics in ``waited_for``, or raise ``wait=``."""
+
     TABLE_KEYS_CHANGED = "table_keys_changed"
+    """warning: The program uses keys of another type (``written``) than the table has stored
+    (``stored``). It does not find the existing values and creates new entries.
+
+    Action: Restore the former ``key_type`` of the topic, or convert the key before using it. To
+    start with an empty table, rename the table."""
+
     CHANGELOG_CONFIG = "changelog_config"
+    """warning: The retention or cleanup policy of a changelog topic deletes records that its table
+    still needs, so the next restore would lose state.
+
+    Action: Change the configuration of the topic as ``action`` says."""
+
     WINDOW_CLOSE_FAILED = "window_close_failed"
+    """error: A window-close or timer callback raised, and ``on_error`` is ``skip``. The window or
+    timer is discarded as if the callback had done nothing.
+
+    Action: Fix the callback; ``exception`` has the traceback."""
 
     EPOCH_ABORTED = "epoch_aborted"
+    """warning: The current Kafka transaction was aborted. Nothing of it is committed, and its
+    records are reprocessed.
+
+    Action: None if it is rare. If it repeats, read ``error``, and check the brokers and the
+    network. If the line has ``positions``, agents did not finish their records in time: find out
+    what delays them, or raise ``record_bound_s``."""
+
     NOTHING_SUBSCRIBED = "nothing_subscribed"
+    """info: No agent of the application consumes a topic."""
+
     SETTING_WITHOUT_EFFECT = "setting_without_effect"
+    """info: The application sets a Faust setting that has no effect in onceflow. ``reason`` says
+    why."""
+
     TOPIC_CREATED = "topic_created"
+    """info: The worker created ``topic`` because it did not exist.
+
+    Action: Check the name if you did not expect this, because a misspelt name creates a new
+    topic."""
+
     TOPIC_MISSING = "topic_missing"
+    """warning or error: A topic does not exist and the worker may not create it (warning), or
+    creating it failed (error). Topics in ``unread`` are not consumed until this is fixed, because
+    their agents need the missing topic.
+
+    Action: Create the topic, or correct its name and restart the worker."""
+
     TOPIC_SETTINGS_UNKNOWN = "topic_settings_unknown"
+    """warning: The worker cannot read the configuration of ``topics``. A record that exceeds a
+    limit of its topic is then detected only when the broker rejects it.
+
+    Action: Grant the ``DescribeConfigs`` ACL on these topics, or ignore the warning."""
+
     POSITIONS_NOT_KEPT = "positions_not_kept"
+    """warning: The offset backup cannot be written to ``topic``. If the application is stopped for
+    longer than the brokers' ``offsets.retention.minutes``, its offsets cannot be recovered.
+
+    Action: Create the topic and grant the ACLs that ``onceflow topology --resources`` lists."""
+
     POSITIONS_RECALLED = "positions_recalled"
+    """warning: Kafka had deleted the committed offsets of ``partitions``, and the worker restored
+    them from the offset backup. ``null`` means that the backup has no offset for that partition.
+
+    Action: None to continue where the application stopped. To start from scratch, use ``onceflow
+    reset``."""
+
     REPLIES_INTERRUPTED = "replies_interrupted"
+    """warning: Reading the topic with replies to ``ask()`` failed and is retried.
+
+    Action: If it repeats, read ``error``, and check the brokers and the network."""
+
     OFFSETS_PENDING = "offsets_pending"
+    """warning or error: The committed offsets of ``partitions`` cannot be read yet because an open
+    transaction includes them. The level is error during a failover, where that transaction belongs
+    to a dead worker. No data is lost.
+
+    Action: Wait for the transaction timeout. If the worker exits with code 3 instead, look for a
+    hanging transaction with ``kafka-transactions.sh find-hanging``."""
+
     TRANSACTION_FORGOTTEN = "transaction_forgotten"
+    """warning: The worker ended hanging transactions, which Kafka had decided but not completed in
+    the partitions in ``committed`` and ``aborted``. If the line has ``error``, the worker could not
+    check for hanging transactions.
+
+    Action: Only if the line has ``error``: run ``onceflow txn end-forgotten`` as a principal that
+    may read ``__transaction_state``."""
+
     KAFKA_UNREACHABLE = "kafka_unreachable"
+    """warning: A request to Kafka failed or timed out. The work that depends on it waits.
+
+    Action: Check the brokers, their advertised addresses and the network."""
+
     OUTCOME_UNKNOWN = "outcome_unknown"
+    """warning: The response to a commit was lost. The worker replaces its producer and reads the
+    commit markers to find out whether the transaction was committed, so nothing is lost or
+    duplicated.
+
+    Action: If it repeats, check the brokers and the network."""
+
     PRODUCER_SPENT = "producer_spent"
+    """warning: The transactional producer had to be replaced, and Kafka did not respond in time to
+    initialize a new one. The worker exits with code 3.
+
+    Action: Check the brokers and the network, and restart the worker."""
+
     INCARNATION_FENCED = "incarnation_fenced"
+    """info: This worker fences the transactional ids of ``incarnation``, an earlier worker
+    instance, so that it can no longer commit."""
+
     FENCED = "fenced"
+    """warning: Kafka fenced the producer of this worker: another worker may own its partitions, or
+    the broker has expired the producer. The worker checks what was committed, and exits with code 4
+    only if another worker owns its partitions.
+
+    Action: Look for long pauses of the process, and for two workers with the same ``worker_id``."""
 
     PARTICIPANTS_OPENED = "participants_opened"
+    """info: The worker has connected to the two-phase-commit sinks in ``participants``."""
+
     PARTICIPANT_UNAVAILABLE = "participant_unavailable"
+    """warning or error: A two-phase-commit or outbox sink does not respond. The worker retries
+    until it does, and no data is lost. For an outbox sink, processing continues and the rows wait
+    in Kafka.
+
+    Action: Check the database or file system of the sink; ``error`` has the cause."""
+
     PREPARE_FAILED = "prepare_failed"
+    """warning: A two-phase-commit sink did not prepare the rows of an epoch, so the transaction is
+    aborted and its records are reprocessed. ``kind`` is ``unavailable`` (no response), ``rows``
+    (the sink rejected the data of a record) or ``superseded`` (another worker has taken over, and
+    this one must restart).
+
+    Action: If it repeats, read ``error`` and check the sink."""
+
     PARTITIONS_HELD_BACK = "partitions_held_back"
+    """error: ``partitions`` are paused because a sink does not accept their rows, or because a
+    schema cannot be fetched from the Schema Registry. Other partitions continue.
+
+    Action: Check the sink or the Schema Registry."""
+
     BRANCH_IN_DOUBT = "branch_in_doubt"
+    """error: Prepared transactions cannot be completed in the sinks in ``waiting_for``. A running
+    worker cannot prepare further epochs until they respond. If the worker is stopping, the next
+    owner of its partitions completes the transactions.
+
+    Action: Make the sinks available again. Do not remove them from the application until the
+    transactions are resolved."""
+
     BRANCHES_RESOLVED = "branches_resolved"
+    """info: The worker committed or rolled back prepared transactions that a dead worker or a late
+    PREPARE had left in two-phase-commit sinks."""
+
     HEURISTIC_OUTCOME = "heuristic_outcome"
+    """critical: A sink and Kafka disagree about a transaction: the sink lost it, or ended it
+    contrary to the outcome in Kafka. The worker exits with code 4.
+
+    Action: Do not restart the workers yet. Inspect the transaction with ``onceflow txn show``, and
+    follow the guide to in-doubt transactions."""
 
     OUTBOX_OPENED = "outbox_opened"
+    """info: The worker has opened the outbox sink ``sink``, whose rows pass through ``topic``."""
+
     OUTBOX_MOVED = "outbox_moved"
+    """info: The progress that is stored in the target of an outbox sink was changed by someone
+    else, usually the previous owner of the partition. The worker reads it again and continues from
+    there."""
+
     OUTBOX_REFUSED = "outbox_refused"
+    """error: The target of an outbox sink rejected a row because of its data. The row is stored in
+    the table ``onceflow_refused`` there and copied to the dead-letter queue. All other effects of
+    its record are committed.
+
+    Action: Fix the data or the table, and replay the row with ``onceflow dlq replay``."""
 
     COORDINATOR_CONNECTED = "coordinator_connected"
+    """info: The worker has reached the coordinator cluster, for the first time or after an
+    outage."""
+
     COORDINATOR_UNREACHABLE = "coordinator_unreachable"
+    """warning: The coordinator cluster does not respond. Processing and commits continue. The
+    worker queues its reports, up to a limit, and sends them later.
+
+    Action: Check the cluster with ``onceflow meta status``."""
+
     COORDINATOR_REFUSED = "coordinator_refused"
+    """error: The coordinator cluster rejected a report about a transaction. Its transaction log
+    lacks this change, or has the opposite outcome. The outcome in Kafka remains authoritative.
+
+    Action: Read ``reason``. If it reports a contradiction, use ``onceflow txn show`` to find out
+    who decided otherwise."""
 
     RECORD_FAILED = "record_failed"
+    """error: Processing a record failed. ``topic``, ``partition`` and ``offset`` identify it if it
+    is known, and ``stack`` has the traceback. The error policy (``on_error``) decides what happens
+    next.
+
+    Action: Fix the agent or the data, unless the error is transient."""
+
     RECORD_RETRIED = "record_retried"
+    """info: Records are being retried separately from the others. ``failed_alone`` counts their
+    earlier separate attempts."""
+
     RECORD_DEAD_LETTERED = "record_dead_lettered"
+    """error: A record was written to the dead-letter queue.
+
+    Action: Inspect it with ``onceflow dlq list``, fix the cause, and replay it with ``onceflow dlq
+    replay``."""
+
     RECORD_SKIPPED = "record_skipped"
+    """warning: A record failed and was dropped, because the error policy is ``skip``.
+
+    Action: Read ``error``. The record is not in the dead-letter queue."""
+
     RECORDS_GIVEN_UP = "records_given_up"
+    """error: An agent dead-lettered or skipped many records in one epoch. ``records`` is their
+    number; only the first 10 have log lines of their own.
+
+    Action: Look for a common cause, such as a changed input format. ``onceflow agent pause`` stops
+    the agent until it is fixed."""
+
     RECORDS_LEFT_BEHIND = "records_left_behind"
+    """warning: An internal topic has unprocessed records that no agent consumes any more, because
+    an agent, a ``group_by()`` or a join was renamed or removed.
+
+    Action: Restore the former name, including that of the agent around a ``group_by()``, or consume
+    the topic with an agent."""
