@@ -1,0 +1,120 @@
+"""``reference/metrics.md``, from the catalogues of `onceflow.observe`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from onceflow.limits import METRIC_SERIES_MAX
+from onceflow.observe import catalogue
+from onceflow.observe.catalogue import MetricSpec
+from onceflow.observe.health import TaskState, WorkerState
+from onceflow.observe.member import MemberRole
+from onceflow.observe.statistics import STATISTICS_CATALOGUE
+from reference.markdown import inline, page, paragraphs, sections, table, with_code
+
+FIRSTS = {
+    catalogue.BUILD_INFO.name: "Worker status",
+    catalogue.RECORDS_CONSUMED.name: "Throughput, errors and lag",
+    catalogue.EVENT_TIME_WATERMARK.name: "Event time and windows",
+    catalogue.LATE_LOOKUPS.name: "Joins",
+    catalogue.CALLS_RUNNING.name: "Async I/O",
+    catalogue.RECORDS_AHEAD.name: "Event time and windows",
+    catalogue.TRANSACTIONS.name: "Transactions",
+    catalogue.REBALANCES.name: "Rebalances and state stores",
+    catalogue.BRANCHES_IN_DOUBT.name: "Sinks",
+    catalogue.COORDINATOR_CONNECTED.name: "Connection to the coordinator",
+}
+"""The titles of sections, by the metric of the catalogue with which they begin or continue."""
+
+VALUES = {
+    catalogue.WORKER_STATE: {"state": WorkerState},
+    catalogue.TASKS: {"role": [catalogue.ACTIVE_ROLE], "state": TaskState},
+    catalogue.RECORDS_DROPPED: {"reason": catalogue.DropReason},
+    catalogue.TRANSACTIONS: {"outcome": catalogue.TransactionOutcome},
+    catalogue.REBALANCES: {"kind": catalogue.RebalanceKind},
+    catalogue.BRANCHES_RESOLVED: {"outcome": catalogue.BranchEnd},
+    catalogue.MEMBER_ROLE: {"role": MemberRole},
+}
+"""The labels that have a fixed set of values."""
+
+INTRODUCTION = f"""
+# Metrics
+
+This page lists every Prometheus metric of onceflow. Workers and coordinator nodes serve their
+metrics at `/metrics` on their HTTP address, which is `127.0.0.1:9464` by default.
+[Monitoring](../metrics.md) explains how to scrape them and which ones to watch, and the
+[alert runbooks](../alerts.md) describe the alerts that are based on them.
+
+Durations are in seconds and sizes in bytes. A histogram has the usual `_bucket`, `_sum` and
+`_count` series. A metric of type info is a gauge with the value 1. A worker exports at most
+{METRIC_SERIES_MAX:,} series per metric, and records further label combinations under
+the value `other`.
+
+## Labels
+
+| Label | Meaning |
+| --- | --- |
+| `topic`, `partition` | A Kafka topic, and the number of one of its partitions. |
+| `task` | A [task](../glossary.md), as partition count and partition number: `4_0`. |
+| `store` | The name of a table, an aggregate, a set of timers or a join. |
+| `agent` | The name of an agent. |
+| `sink`, `participant` | The name of a sink. |
+| `phase` | A phase of an epoch; see the next table. |
+
+An *epoch* is the work between two commits, which is one Kafka transaction. Its phases are:
+
+| Phase | What the worker does |
+| --- | --- |
+| `process` | Agents process records. |
+| `seal` | It serializes the changed state and passes it to the producer. |
+| `prepare` | It prepares the rows in two-phase-commit sinks, if there are any. |
+| `offsets` | It adds the input offsets to the transaction. |
+| `flush` | It waits until the brokers have acknowledged all records. |
+| `commit` | It commits the Kafka transaction. |
+| `apply` | It writes the committed state to the local state stores. |
+"""
+
+WORKER = """
+On Linux, workers also export the standard `process_*` metrics of the Prometheus client, such as CPU
+time, resident memory and open files.
+"""
+
+CLIENTS = """
+Workers export these statistics of librdkafka, their Kafka client library. The label `client`
+identifies the consumer or producer, and `broker` the broker that it is connected to.
+"""
+
+AUDIT = """
+`onceflow audit --metrics` writes these metrics to a file, for the textfile collector of
+Prometheus's node exporter. See [Point-in-time replay and audit](../replay.md).
+"""
+
+NODES = """
+Each node of the coordinator cluster (`onceflow meta serve`) exports these metrics. Only
+applications with [two-phase-commit sinks](../concepts/two-phase-commit.md) use a coordinator.
+"""
+
+
+def code(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
+
+
+def row(spec: MetricSpec) -> tuple[str, ...]:
+    values = [f"Values of `{label}`: {code(each)}." for label, each in VALUES.get(spec, {}).items()]
+    meaning = " ".join([inline(with_code(spec.meaning)), *values])
+    return f"`{spec.name}`", spec.kind.value, code(spec.labels), meaning
+
+
+def listed(specs: Iterable[MetricSpec]) -> str:
+    return table(("Metric", "Type", "Labels", "Meaning"), map(row, specs))
+
+
+def pages() -> dict[str, str]:
+    specs = {spec.name: spec for spec in catalogue.CATALOGUE}
+    parts = [INTRODUCTION, "## Worker metrics", paragraphs(WORKER)]
+    for title, names in sections(specs, FIRSTS).items():
+        parts += [f"### {title}", listed(specs[name] for name in names)]
+    parts += ["## Kafka client metrics", CLIENTS, listed(STATISTICS_CATALOGUE)]
+    parts += ["## Audit metrics", AUDIT, listed(catalogue.AUDIT_CATALOGUE)]
+    parts += ["## Coordinator metrics", NODES, listed(catalogue.MEMBER_CATALOGUE)]
+    return {"reference/metrics.md": page(*parts)}
