@@ -15,7 +15,9 @@ TOP_LEVEL = {
     "Makefile",
     "README.md",
     "LICENSE",
+    "CHANGELOG.md",
     "CONTRIBUTING.md",
+    "mkdocs.yml",
     "requirements.lock",
 }
 """The only names at the root of the repository, apart from dotfiles."""

@@ -12,8 +12,8 @@ from onceflow.observe.events import LogEvent
 from onceflow.settings import Settings
 
 GUIDES = ROOT / "app" / "docs"
-DOCUMENTS = [ROOT / "README.md", *sorted(GUIDES.rglob("*.md"))]
-OTHER_VARIABLES = frozenset({"BROKER", "DEMO_POSTGRES", "FILE", "INTO"})
+DOCUMENTS = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted(GUIDES.rglob("*.md"))]
+OTHER_VARIABLES = frozenset({"BROKER", "CACHE", "DEMO_POSTGRES", "FILE", "INTO", "META_ENDPOINTS"})
 """Variables with the prefix that are read elsewhere than as settings."""
 
 
@@ -22,9 +22,9 @@ def guide(name: str) -> str:
 
 
 def named(pattern: str) -> set[tuple[str, str]]:
-    """What a pattern's group finds in all documents, each with the document's name."""
+    """What a pattern's group finds in all documents, each with the document's path."""
     return {
-        (document.name, found)
+        (str(document.relative_to(ROOT)), found)
         for document in DOCUMENTS
         for found in re.findall(pattern, document.read_text("utf-8"))
     }
@@ -48,11 +48,10 @@ def test_metrics_in_documents_exist():
 
 
 def test_log_events_in_documents_exist():
-    section = guide("operating.md").partition("\n## Log events\n")[2].partition("\n## ")[0]
-    found = {name for _, name in named(r"log `([a-z_]+)`")}
-    found |= set(re.findall(r"`([a-z]+_[a-z_]+)`", section))
+    found = named(r"\b(?:log|logs|logged as|log\s+events?)\s+`([a-z]+_[a-z_]+)`")
+    found |= named(r'"event": ?"([a-z_]+)"')
     assert found
-    expect_none(found - {event.value for event in LogEvent})
+    expect_none(f"{place}: {name}" for place, name in found if name not in set(LogEvent))
 
 
 def test_every_log_event_is_logged_somewhere():
@@ -70,7 +69,7 @@ def test_a_variable_that_nobody_reads_is_recognised():
 
 
 def test_headers_of_dead_letters_are_those_of_the_guide():
-    text = guide("error-handling.md").partition("| header | content |")[2].partition("\n#")[0]
+    text = guide("error-handling.md").partition("| Header | Content |")[2].partition("\n#")[0]
     assert set(re.findall(r"`(onceflow-[a-z]+)`", text)) == set(HEADERS)
 
 

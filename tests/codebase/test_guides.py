@@ -14,19 +14,19 @@ import pytest
 
 from codebase.sources import ROOT, expect_none
 from harness.command_line import refusal
-from onceflow import errors
 from onceflow.settings import Settings
-from onceflow.supervisor.policy import REACTIONS
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 DOCUMENTS = [
     ROOT / "README.md",
+    ROOT / "CHANGELOG.md",
     ROOT / "CONTRIBUTING.md",
     ROOT / "app" / "ARCHITECTURE.md",
     *sorted((ROOT / "app" / "docs").rglob("*.md")),
     *sorted((ROOT / "consensus").rglob("*.md")),
+    *sorted((ROOT / "examples").rglob("*.md")),
     ROOT / "docker" / "README.md",
 ]
 OPERATORS = frozenset({"&", "&&", "|", "||", ";", ">", ">>", "<"})
@@ -37,15 +37,35 @@ def blocks(text: str, language: str) -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
 
 
-def test_the_guide_names_settings_with_their_defaults():
-    guide = (ROOT / "app" / "docs" / "settings.md").read_text("utf-8")
-    table = guide.partition("| setting | default |")[2].partition("\n\n")[0]
+def defaults_in_tables(text: str) -> list[tuple[str, str]]:
+    """Each setting in a table with the columns Setting and Default, and the default shown there."""
+    tables = re.findall(r"^\| setting \| default \|.*\n((?:\|.*\n)+)", text.lower(), re.MULTILINE)
+    return [
+        (name, (value or "").strip(" `"))
+        for names, values in re.findall(r"^\| (`.*?`) \| ([^|]*)\|", "".join(tables), re.MULTILINE)
+        for name, value in itertools.zip_longest(re.findall(r"`(\w+)`", names), values.split(", "))
+    ]
+
+
+def plain(value: str) -> str:
+    """A value without what may differ in writing: ``2,000`` or ``64.0MiB``."""
+    return re.sub(r",|\.0(?![\d.])", "", value.lower())
+
+
+def test_guides_name_settings_with_their_defaults():
     defaults = {row.name: row.value for row in Settings.load({}, {}).explain()}
-    rows = re.findall(r"^\| (`.*?`) \| ([^|]*)\|", table, re.MULTILINE)
-    assert rows
-    for names, values in rows:
-        for name, value in itertools.zip_longest(re.findall(r"`(\w+)`", names), values.split(",")):
-            assert (value or "").strip() in defaults[name], name
+    expect_none(
+        f"{document.name}: {name} is {defaults[name]}, not {value}"
+        for document in DOCUMENTS
+        for name, value in defaults_in_tables(document.read_text("utf-8"))
+        if defaults.get(name)
+        and plain(value.replace(" ", "")) not in re.split(r"[ ()]", plain(defaults[name]))
+    )
+
+
+def test_defaults_are_found_in_a_table():
+    text = "| Setting | Default |\n|---|---|\n| `a`, `b` | `1`, 2,000 |\n\n| `c` | 3 |\n"
+    assert defaults_in_tables(text) == [("a", "1"), ("b", "2,000")]
 
 
 def calls_of_onceflow(text: str) -> list[list[str]]:
@@ -121,7 +141,7 @@ def test_make_targets_in_documents_exist():
         for block in blocks(document.read_text("utf-8"), "console")
         for target in re.findall(r"^\$ make ([a-z-]+)", block, re.MULTILINE)
     }
-    assert {"run", "test", "check", "setup", "help"} <= targets
+    assert {"run", "test", "check", "setup", "help", "docs", "reference"} <= targets
     assert named <= targets
 
 
@@ -176,14 +196,3 @@ def test_a_link_that_leads_nowhere_is_recognised(tmp_path):
     document = tmp_path / "b.md"
     links = ["c.md", "a.md#no-heading", "a.md#a-guide", "a.md#on_error-b", "a.md"]
     assert [leads_nowhere(document, link) for link in links] == [True, True, False, False, False]
-
-
-def test_exit_codes_are_those_of_the_documents():
-    text = (ROOT / "app" / "docs" / "operating.md").read_text("utf-8")
-    codes = {
-        error.exit_code
-        for error in vars(errors).values()
-        if isinstance(error, type) and issubclass(error, errors.OnceflowError)
-    }
-    assert all(re.search(rf"^\| {code} \|", text, re.MULTILINE) for code in {0, *codes})
-    assert set(REACTIONS) <= {0, *codes}

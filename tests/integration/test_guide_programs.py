@@ -1,4 +1,4 @@
-"""Every program of the README and of the guides runs as it stands, up to its first commit.
+"""Every program of the README and of the manual runs as it stands, up to its first commit.
 
 What some of them do with records is tested beside this (`test_readme_programs` and others).
 """
@@ -15,6 +15,15 @@ import pytest
 from onceflow.testing import TopologyDriver
 
 ROOT = Path(__file__).parents[2]
+GUIDES = ROOT / "app" / "docs"
+DOCUMENTS = {
+    "README": ROOT / "README.md",
+    "CHANGELOG": ROOT / "CHANGELOG.md",
+    **{
+        "-".join(("docs", *page.relative_to(GUIDES).with_suffix("").parts)): page
+        for page in sorted(GUIDES.rglob("*.md"))
+    },
+}
 BLOCK = re.compile(r"```python\n(.*?)```", re.DOTALL)
 REGISTRY = re.compile(r'schema_registry="http[^"]*"')
 
@@ -31,8 +40,8 @@ def programs(document: Path) -> list[str]:
 
 
 PROGRAMS = {
-    f"{document.stem}-{number}": program
-    for document in (ROOT / "README.md", *sorted((ROOT / "app" / "docs").glob("*.md")))
+    f"{name}-{number}": program
+    for name, document in DOCUMENTS.items()
     for number, program in enumerate(programs(document))
 }
 

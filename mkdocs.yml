@@ -1,0 +1,139 @@
+# The manual as a site: `make docs` builds it, `.venv/bin/mkdocs serve` shows it while you write.
+site_name: onceflow
+site_description: A Python stream processor for Apache Kafka with exactly-once processing
+docs_dir: app/docs
+site_dir: build/site
+strict: true
+
+# A page that is missing from the navigation, or a link that is broken, fails the build.
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+hooks:
+  - tests/reference/site_hooks.py
+
+theme:
+  name: material
+  font: false # no requests to a font service
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.sections
+    - navigation.tabs
+    - navigation.top
+    - search.highlight
+    - toc.follow
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: { icon: material/weather-night, name: Switch to dark mode }
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: { icon: material/weather-sunny, name: Switch to light mode }
+
+plugins:
+  - search:
+      # Also split at punctuation and underscores, so that "lag" finds onceflow_offset_lag.
+      separator: '[\s\-_,:;=/()\[\]`"]+|\.(?!\d)'
+
+markdown_extensions:
+  - tables
+  - toc:
+      permalink: true
+      toc_depth: 3
+      # The anchors that GitHub gives to headings, so that a link works in both places.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      # The reader's browser fetches Mermaid from unpkg.com, and only on pages with a diagram.
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+
+nav:
+  - Getting started:
+      - Overview: README.md
+      - installation.md
+      - quick-start.md
+      - comparison.md
+  - Tutorials:
+      - tutorial.md
+      - shop.md
+      - examples.md
+  - How-to guides:
+      - Develop:
+          - event-time.md
+          - joins.md
+          - repartitioning.md
+          - timers.md
+          - batches.md
+          - async-io.md
+          - error-handling.md
+          - queries.md
+          - testing.md
+      - Connect:
+          - sinks.md
+          - sinks-postgresql.md
+          - sinks-mysql.md
+          - sinks-sqlite.md
+          - sinks-files.md
+          - sinks-custom.md
+          - schema-registry.md
+          - debezium.md
+          - web-applications.md
+          - security.md
+      - Deploy and operate:
+          - running.md
+          - containers.md
+          - operating.md
+          - settings.md
+          - metrics.md
+          - status-page.md
+          - commands.md
+          - troubleshooting.md
+          - alerts.md
+          - in-doubt.md
+          - backfills.md
+          - replay.md
+      - Upgrade:
+          - deploying-changes.md
+          - blue-green.md
+          - rescaling.md
+          - migrating-from-faust.md
+          - upgrading.md
+  - Concepts:
+      - concepts/programming-model.md
+      - concepts/exactly-once.md
+      - concepts/partitions-and-state.md
+      - concepts/event-time.md
+      - concepts/failover.md
+      - concepts/two-phase-commit.md
+      - semantics.md
+      - speed.md
+  - Reference:
+      - Python API:
+          - Overview: reference/api.md
+          - reference/api-app.md
+          - reference/api-streams.md
+          - reference/api-tables.md
+          - reference/api-batches.md
+          - reference/api-sinks.md
+          - reference/api-custom-sinks.md
+          - reference/api-testing.md
+      - reference/exceptions.md
+      - reference/settings.md
+      - reference/cli.md
+      - reference/json-output.md
+      - reference/metrics.md
+      - reference/log-events.md
+      - reference/http-api.md
+      - reference/kafka.md
+      - reference/type-mappings.md
+      - faust.md
+      - faust-settings.md
+      - glossary.md
+      - changelog.md
