@@ -1,0 +1,113 @@
+"""The programs of the guides on windows, joins, repartitioning and timers do what the text says."""
+
+from __future__ import annotations
+
+import json
+import re
+
+from codebase.sources import ROOT
+from onceflow.testing import TopologyDriver
+
+NOON = 1_767_182_400
+
+
+def app_of(page, *markers):
+    """Run the blocks of a page that contain the markers as one module; return its application."""
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "app/docs" / page).read_text(), re.DOTALL)
+    source = "\n".join(next(block for block in blocks if marker in block) for marker in markers)
+    defined = {"__name__": "shop"}
+    exec(source, defined)
+    return defined["app"]
+
+
+def values(driver, topic):
+    return [json.loads(each.value) for each in driver.outputs(topic)]
+
+
+async def feed(driver, topic, *records):
+    """Feed (key, value, seconds after noon), with a commit after each record."""
+    for key, value, seconds in records:
+        await driver.feed(topic, value, key=key, timestamp=NOON + seconds)
+        await driver.settle()
+
+
+async def test_a_window_closes_after_its_grace_period_and_later_records_are_late(tmp_path):
+    async with TopologyDriver(app_of("event-time.md", "async def report"), tmp_path) as driver:
+        await feed(driver, "orders", ("a", 1, 5), ("a", 10, 69), ("a", 2, 59.95))
+        assert values(driver, "totals") == []
+        await feed(driver, "orders", ("a", 10, 70), ("a", 4, 20))
+        assert values(driver, "totals") == [{"from": NOON, "cents": 3}]
+        [late] = driver.outputs("orders-late")
+        assert dict(late.headers) == {
+            "onceflow-late-table": b"minute",
+            "onceflow-late-windows": b"[[1767182400.0,1767182459.9]]",
+        }
+
+
+async def test_a_sliding_window_includes_both_ends(tmp_path):
+    async with TopologyDriver(app_of("event-time.md", ".sliding("), tmp_path) as driver:
+        await feed(driver, "payments", ("a", 100_000, 0), ("a", 1, 600), ("a", 2, 601))
+        assert values(driver, "alarms") == [1]
+
+
+async def test_a_gap_separates_sessions(tmp_path):
+    async with TopologyDriver(app_of("event-time.md", ".session("), tmp_path) as driver:
+        await feed(driver, "clicks", ("a", 0, 0), ("a", 0, 1800), ("a", 0, 3601))
+        await driver.finish()
+        assert values(driver, "visits-done") == [2, 1]
+
+
+async def test_orders_are_repartitioned_through_the_topics_that_the_guide_names(tmp_path):
+    app = app_of("repartitioning.md", "onceflow.App(", "order_count =", "def same_key")
+    async with TopologyDriver(app, tmp_path) as driver:
+        orders = [(f"order-{n}", {"customer": "ann", "cents": n}) for n in range(10)]
+        await driver.feed_many("orders", orders)
+        await driver.feed("refunds", 5, key="order-1")
+        await driver.settle()
+        assert driver.table("spent") == {"ann": 45}
+        assert driver.table("order-count") == {"ann": 10}
+        assert len(driver.outputs("shop.add-orders-customer-repartition")) == 10
+        assert len(driver.outputs("shop-orders-customer-repartition")) == 10
+        [refund] = driver.outputs("shop-refunds-aligned-repartition")
+        assert refund.key == b"order-1"
+
+
+async def test_a_left_join_includes_the_end_of_its_interval(tmp_path):
+    async with TopologyDriver(app_of("joins.md", "onceflow.App("), tmp_path) as driver:
+        await feed(driver, "orders", ("a", "order a", 0), ("b", "order b", 0))
+        await feed(driver, "payments", ("a", "payment a", 900), ("b", "payment b", 901))
+        await driver.finish()
+        assert values(driver, "settled") == ["payment a"]
+        assert values(driver, "unpaid") == ["order b"]
+
+
+async def test_streams_are_joined_with_tables(tmp_path):
+    app = app_of("joins.md", "onceflow.App(", "prices = ", "tax_rates = ", "price_history = ")
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed(driver, "price-changes", ("tea", 3, 0), ("tea", 5, 10))
+        await feed(driver, "tax-rate-changes", ("de", 19, 0))
+        await feed(driver, "sales", ("tea", 2, 20), ("rum", 2, 20))
+        await feed(driver, "orders", ("tea", {"amount": 2, "placed_at": NOON + 5}, 20))
+        await feed(driver, "invoices", ("7", {"country": "de"}, 20))
+        assert values(driver, "valued") == [10, 6]
+        assert values(driver, "taxed") == [{"country": "de", "tax_rate": 19}]
+
+
+async def test_only_unpaid_orders_get_a_reminder(tmp_path):
+    async with TopologyDriver(app_of("timers.md", "async def remind"), tmp_path) as driver:
+        placed = [(key, {"paid": False, "amount": n}, 0) for n, key in enumerate("ab")]
+        await feed(driver, "orders", *placed, ("a", {"paid": True}, 0))
+        await driver.advance(910)
+        assert values(driver, "reminders") == [1]
+
+
+async def test_timers_expire_entries_and_drop_duplicates(tmp_path):
+    app = app_of("timers.md", "async def expire", "async def forget")
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed(driver, "readings", ("a", 21, 0))
+        await feed(driver, "payments", ("p", 1, 0), ("p", 2, 5))
+        assert driver.table("latest") == {"a": 21}
+        await driver.advance(86_500)
+        assert driver.table("latest") == {}
+        await feed(driver, "payments", ("p", 3, 86_600))
+        assert values(driver, "unique-payments") == [1, 3]
