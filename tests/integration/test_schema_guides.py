@@ -38,6 +38,7 @@ CHANGES = [
     (2, {"before": BOB, "after": None, "op": "d"}),
     (2, None),
 ]
+AS_JSON = ('key_serializer="avro", value_serializer="avro"', 'key_serializer="json"')
 
 
 @pytest.fixture
@@ -45,8 +46,8 @@ def program(request, schema_registry):
     """Runs blocks of a guide as a module, and points its app to the registry of the tests."""
     name = f"guide_{request.node.name.partition('[')[0]}"
 
-    def load(guide: str, *changes: tuple[str, str]) -> ModuleType:
-        text = (GUIDES / guide).read_text("utf-8").split("```python\n")[1].partition("```")[0]
+    def load(guide: str, *changes: tuple[str, str], block: int = 1) -> ModuleType:
+        text = (GUIDES / guide).read_text("utf-8").split("```python\n")[block].partition("```")[0]
         for old, new in changes:
             assert old in text
             text = text.replace(old, new)
@@ -97,14 +98,36 @@ async def test_a_table_follows_the_changes_of_a_database(program, registry, tmp_
 
 
 async def test_the_same_with_changes_in_json(program, tmp_path):
-    module = program(
-        "debezium.md", ('key_serializer="avro", value_serializer="avro"', 'key_serializer="json"')
-    )
+    module = program("debezium.md", AS_JSON)
     async with TopologyDriver(module.app, tmp_path) as driver:
         for key, change in CHANGES:
             await driver.feed("crm.public.customers", change, key={"id": key}, partition=0)
         await driver.settle()
         assert driver.table("customers") == {1: {"id": 1, "name": "anna"}}
+
+
+async def test_orders_are_joined_with_the_rows_of_the_database(program, tmp_path):
+    module = program("debezium.md", AS_JSON, block=2)
+    async with TopologyDriver(module.app, tmp_path) as driver:
+        for key, change in CHANGES:
+            await driver.feed("crm.public.customers", change, key={"id": key}, partition=0)
+        await driver.settle()
+        for customer in ("1", "2"):
+            await driver.feed("orders", {"cents": 5}, key=customer)
+        await driver.settle()
+        names = {r.key: json.loads(r.value)["name"] for r in driver.outputs("enriched-orders")}
+        assert names == {b"1": "anna", b"2": None}
+
+
+async def test_changes_are_replicated_to_another_database(program, postgres_place, tmp_path):
+    postgres_place.sql("CREATE TABLE customers (id bigint PRIMARY KEY, name text)")
+    database = ("host=warehouse dbname=reports", postgres_place.dsn())
+    module = program("debezium.md", AS_JSON, database, block=3)
+    async with TopologyDriver(module.app, tmp_path, sinks="real") as driver:
+        for key, change in CHANGES:
+            await driver.feed("crm.public.customers", change, key={"id": key}, partition=0)
+        await driver.settle()
+    assert postgres_place.sql("SELECT * FROM customers") == [(1, "anna")]
 
 
 def test_numbers_of_schemas_are_those_of_the_wire_format():

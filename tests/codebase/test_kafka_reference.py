@@ -1,0 +1,61 @@
+"""The hand-written Kafka reference against the code."""
+
+from __future__ import annotations
+
+import re
+
+from codebase.sources import ROOT, expect_none
+from onceflow.decisions.grace import LATE_TABLE_HEADER, LATE_WINDOWS_HEADER
+from onceflow.engine.clients import context, topics
+from onceflow.engine.clients.positions import POSITIONS_PLAN
+from onceflow.engine.records.caused_times import EVENT_TIME
+from onceflow.engine.records.dead_letters import HEADERS
+from onceflow.engine.records.event import DELIVERY_HEADER
+from onceflow.ids import LEADER_SUFFIX
+from onceflow.kafka import configuration
+from onceflow.operate.dead_letters import notes_topic
+from onceflow.operate.dead_letters_replay import REPLAY_HEADER
+
+PAGE = (ROOT / "app" / "docs" / "reference" / "kafka.md").read_text("utf-8")
+DEFAULTS, _, RESERVED = PAGE.partition("\n## librdkafka defaults")[2].partition("\n### Reserved")
+
+
+def test_internal_topics_are_listed_with_their_settings():
+    dead_letters = context.dead_letter_topic("<app>")
+    names = [
+        dead_letters,
+        notes_topic(dead_letters),
+        context.positions_topic("<app>"),
+        context.moments_topic("<app>"),
+        topics.outbox_topic("<app>", "<sink>"),
+        f"<app>{LEADER_SUFFIX}",
+        f"<app>-<join>{topics.PAIRS_SUFFIX}",
+        f"<app>-<table>{topics.ROWS_SUFFIX}",
+        f"<app>-<topic>-<name>{topics.REPARTITION_SUFFIX}",
+    ]
+    settings = [
+        f"{name}={value}"
+        for config in (topics.OUTBOX_CONFIG, POSITIONS_PLAN.config)
+        for name, value in config.items()
+    ]
+    expect_none(each for each in (*names, *settings) if f"`{each}`" not in PAGE)
+    expect_none(name for name in topics.REPARTITION_CONFIG if f"`{name}" not in PAGE)
+
+
+def test_record_headers_are_listed():
+    others = LATE_TABLE_HEADER, LATE_WINDOWS_HEADER, EVENT_TIME, DELIVERY_HEADER, REPLAY_HEADER
+    expect_none(name for name in (*HEADERS, *others) if f"`{name}`" not in PAGE)
+
+
+def test_the_defaults_are_those_of_the_clients():
+    config = configuration.ClientConfig("kafka:9092", client_id="onceflow-<version>")
+    actual = configuration.consumer_config(config, "shop")
+    actual |= configuration.producer_config(config, "shop.a.0")
+    unlisted = {*configuration._DENIED, "logger"}
+    listed = dict(re.findall(r"^\| `([\w.]+)` \| `([^`]+)`", DEFAULTS, re.MULTILINE))
+    assert listed == {name: str(value) for name, value in actual.items() if name not in unlisted}
+
+
+def test_the_reserved_options_are_those_that_are_rejected():
+    cells = " ".join(re.findall(r"^\| (`[^|]*)\|", RESERVED, re.MULTILINE))
+    assert set(re.findall(r"`([\w.]+)`", cells)) == set(configuration._DENIED)
