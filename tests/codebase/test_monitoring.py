@@ -137,9 +137,13 @@ def test_every_alert_has_a_section_of_the_runbook_and_none_is_left_over():
     guide = (ROOT / "app" / "docs" / "alerts.md").read_text("utf-8")
     sections = dict(re.findall(r"^## (\w+)\n(.*?)(?=^## |\Z)", guide, re.MULTILINE | re.DOTALL))
     assert list(sections) == [rule.name for rule in ALERTS]
-    for name, section in sections.items():
+    for rule in ALERTS:
+        section = sections[rule.name]
         bold = re.findall(r"^- \*\*([^*]+):\*\*", section, re.MULTILINE)
-        assert bold in (["Look at", "Do"], ["Correctness", "Look at", "Do"]), name
+        assert bold == ["Severity", "Fires when", "Data", "Diagnose", "Fix"], rule.name
+        assert not section.lstrip().startswith("-"), f"{rule.name} does not say what it means"
+        severity = re.search(r"severity: (\w+)", rule.text)[1]
+        assert f"**Severity:** `{severity}`" in section, rule.name
 
 
 def test_every_alert_has_a_case_in_which_it_fires_and_one_in_which_it_is_silent():
