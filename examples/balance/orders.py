@@ -1,4 +1,4 @@
-"""A web application whose process also runs the Faust application: uvicorn orders:api."""
+"""A web application that embeds the stream processor in its own process: uvicorn orders:api."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from onceflow.errors import Unanswered
 
 
 class Order(BaseModel):
-    """An order, as the browser sends it and as it stands in the topic."""
+    """An order, both as the request body and as the record value."""
 
     id: str
     customer: str
@@ -36,13 +36,13 @@ spent = app.Table("web-spent", default=int)
 
 @app.agent(orders)
 async def add(stream: onceflow.Stream) -> None:
-    """Add up the cents of each customer."""
+    """Sum the orders of each customer."""
     async for order in stream:
         spent[order.customer] += order.cents
 
 
 async def take_order(request: Request) -> JSONResponse:
-    """Take an order; the answer 200 means that Kafka has committed it."""
+    """Accept an order. Status 200 means that the record is committed in Kafka."""
     order = Order.model_validate_json(await request.body())
     try:
         async with asyncio.timeout(5):
@@ -53,10 +53,10 @@ async def take_order(request: Request) -> JSONResponse:
 
 
 async def show(request: Request) -> JSONResponse:
-    """Show what a customer has spent, whichever process has the row."""
+    """Return a customer's total by an interactive query, whichever process owns the key."""
     try:
         found = await spent.lookup(request.path_params["customer"])
-    except Unanswered as error:  # such as 503 while a partition moves, or Kafka is away
+    except Unanswered as error:  # for example 503 during a rebalance or a broker outage
         return JSONResponse({"state": str(error)}, error.status)
     return JSONResponse({"cents": found.value})
 

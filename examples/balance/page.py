@@ -1,4 +1,4 @@
-"""A web application that takes an order and shows the customer's balance at once."""
+"""A web application that produces an order and reads its own write by an interactive query."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ WORKER = os.environ.get("SHOP_WORKER", "http://127.0.0.1:9464")
 TOKEN = Path(os.environ.get("SHOP_TOKEN_FILE", "state-token")).read_text().strip()
 BROKER = os.environ.get("SHOP_BROKER", "localhost:9092").removeprefix("onceflow://")
 
-# Without this partitioner a client written in C puts keys elsewhere than all others.
+# librdkafka's default partitioner differs from that of onceflow and the Java client.
 producer = Producer({"bootstrap.servers": BROKER, "partitioner": "murmur2_random"})
 
 
 def send(customer: str, order: dict[str, Any]) -> str:
-    """Send an order; return its position."""
+    """Produce an order, and return its position as ``topic:partition:offset``."""
     sent: list[Any] = []
     producer.produce(
         "spent-orders", json.dumps(order), customer, on_delivery=lambda *told: sent.append(told)
@@ -37,14 +37,14 @@ def send(customer: str, order: dict[str, Any]) -> str:
 
 
 async def order(request: Request) -> JSONResponse:
-    """Take an order, and answer with the balance that contains it."""
+    """Accept an order, and respond with a balance that includes it."""
     customer = request.path_params["customer"]
     position = await run_in_threadpool(send, customer, await request.json())
     return await balance(request, position)
 
 
 async def balance(request: Request, after: str = "") -> JSONResponse:
-    """Show a balance; any worker knows it, or who does."""
+    """Query a balance. Any worker can answer, because it forwards the query to the key's owner."""
     url = f"{WORKER}/state/spent/{request.path_params['customer']}"
     headers = {"Authorization": f"Bearer {TOKEN}"}
     async with (
@@ -52,13 +52,13 @@ async def balance(request: Request, after: str = "") -> JSONResponse:
         session.get(url, params={"after": after} if after else {}) as answer,
     ):
         found = await answer.json()
-    if answer.status not in (200, 404):  # such as 503 while a partition moves: try again
+    if answer.status not in (200, 404):  # for example 503 during a rebalance: retry
         return JSONResponse(found, answer.status, {"Retry-After": "1"})
     return JSONResponse({"cents": found["value"] or 0})
 
 
 async def show(request: Request) -> JSONResponse:
-    """Show a balance as it is."""
+    """Return the current balance."""
     return await balance(request)
 
 

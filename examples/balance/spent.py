@@ -1,4 +1,4 @@
-"""The application: what each customer has spent."""
+"""The stream processing application: the total that each customer has spent."""
 
 from __future__ import annotations
 
@@ -13,6 +13,6 @@ spent = app.Table("spent", default=int)
 
 @app.agent(orders)
 async def add(stream: onceflow.Stream) -> None:
-    """Add up the cents of each customer."""
+    """Sum the orders of each customer."""
     async for customer, order in stream.items():
         spent[customer] += order["cents"]

@@ -1,1 +1,1 @@
-"""Queries of the Nexmark benchmark over the bids of an auction site, a program for each."""
+"""The queries of the Nexmark benchmark, which models an auction site. Each query is a module."""

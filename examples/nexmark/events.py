@@ -1,4 +1,4 @@
-"""What the queries read: an auction site. Each query is a module with its agents."""
+"""The application, record types, input topics and batch conversions that all queries share."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ app = onceflow.App(
 
 
 class Person(faust.Record, include_metadata=False):
-    """Somebody registers."""
+    """A user who has registered."""
 
     id: int
     name: str
@@ -29,12 +29,12 @@ class Person(faust.Record, include_metadata=False):
     city: str
     state: str
     date_time: int
-    """In milliseconds since 1970, UTC. It is the record's timestamp as well, here and below."""
+    """Event time in milliseconds since 1970. In all three topics it is also the Kafka timestamp."""
     extra: str
 
 
 class Auction(faust.Record, include_metadata=False):
-    """A person sells something."""
+    """An item that a person offers for sale."""
 
     id: int
     item_name: str
@@ -43,21 +43,21 @@ class Auction(faust.Record, include_metadata=False):
     reserve: int
     date_time: int
     expires: int
-    """Bids count up to this time, which is in milliseconds as well."""
+    """The end of the auction in milliseconds since 1970. Later bids are not valid."""
     seller: int
     category: int
     extra: str
 
 
 class Bid(faust.Record, include_metadata=False):
-    """Somebody offers a price for what an auction sells."""
+    """A bid on an auction."""
 
     auction: int
     bidder: int
     price: int
     """In cents."""
     channel: str
-    """Which site the bidder came from."""
+    """The site that referred the bidder."""
     url: str
     date_time: int
     extra: str
@@ -72,36 +72,36 @@ people = app.topic(
 auctions = app.topic(
     os.environ.get("NEXMARK_AUCTIONS", "nexmark-auction"), key_type=bytes, value_type=Auction
 )
-"""Both are keyed by their ids."""
+"""People and auctions are keyed by their ids."""
 
 Sides = tuple[onceflow.RecordBatch, onceflow.RecordBatch]
-"""Both records of the pairs of a join."""
+"""The left and right records of a batch of join results."""
 
 DAY_S = 86_400
-"""Further apart are no two events that belong together."""
+"""The join interval: related events are at most one day apart."""
 
 TEXTS = {"channel", "url", "extra", "name", "city", "state"}
 DAY = pl.from_epoch("date_time", "ms").dt.strftime("%Y-%m-%d").alias("day")
 PRICE = pl.col("price")
 RANK = (1 + (PRICE >= 10_000).cast(int) + (PRICE >= 1_000_000).cast(int)).alias("rank")
-"""Which bids are counted apart: those below 10,000, below 1,000,000, and from there on."""
+"""The price band of a bid: 1 below 10,000, 2 below 1,000,000, and 3 otherwise."""
 
 NOBODY = {
     f"{rank}_{what}": 0
     for what in ("bids", "bidders", "auctions")
     for rank in ("total", "rank1", "rank2", "rank3")
 }
-"""Counts before the first bid: in all, and by rank."""
+"""The initial counts, in total and per price band."""
 
 
 def frame_of(batch: onceflow.RecordBatch, *fields: str) -> pl.DataFrame:
-    """Decode some fields of a batch; those that nobody needs cost nothing."""
+    """Decode the given fields of a batch into a data frame, and skip all other fields."""
     types = {name: pa.string() if name in TEXTS else pa.int64() for name in fields}
     return pl.DataFrame(batch.to_arrow(pa.schema(types)).select(fields))
 
 
 def pairs_of(sides: Sides, left: str, right: str) -> pl.DataFrame:
-    """Decode some fields of both records of each pair of a join; ``row`` is its number."""
+    """Decode the given fields of both sides of a join. ``row`` is the index of the pair."""
     frames = [
         frame_of(side, *fields.split()) for side, fields in zip(sides, (left, right), strict=True)
     ]
@@ -109,7 +109,7 @@ def pairs_of(sides: Sides, left: str, right: str) -> pl.DataFrame:
 
 
 def described(sides: Sides, rows: Iterable[int]) -> list[dict[str, object]]:
-    """Return all that is known of some auctions and bids; what they call alike is the bid's."""
+    """Return all fields of the given pairs. If both sides have a field, the bid's value is used."""
     auctions, bids = sides
     found: list[dict[str, object]] = []
     for row in rows:
@@ -120,5 +120,5 @@ def described(sides: Sides, rows: Iterable[int]) -> list[dict[str, object]]:
 
 
 def lines_of(frame: pl.DataFrame) -> list[bytes]:
-    """Encode each row as a JSON object, all at once."""
+    """Serialize each row of a data frame as a JSON object, in one vectorized call."""
     return frame.to_struct().struct.json_encode().cast(pl.Binary).to_list()

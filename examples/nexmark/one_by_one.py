@@ -1,6 +1,6 @@
-"""Query 1 once more, by an ordinary agent: it gets each bid as an object.
+"""Query 1 with per-record processing: the agent receives each bid as an object.
 
-So do most programs. It takes several times as long as columns do.
+Most applications are written this way. It takes several times as long as the batch API.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ singly = app.topic("nexmark-one-by-one", value_serializer="json")
 
 @app.agent(bids)
 async def convert_singly(stream: faust.StreamT[Bid]) -> None:
-    """Convert each price. A decimal number becomes text in JSON, so that no digit is lost."""
+    """Convert each price. Decimals are serialized as JSON strings to keep their precision."""
     async for bid in stream:
         await singly.send(
             value={

@@ -1,4 +1,4 @@
-"""Query 0: every bid as it is, but for where the bidder came from."""
+"""Query 0 (pass-through): every bid, without its channel and URL."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ copies = app.topic("nexmark-q0", value_serializer="raw")
 
 @app.agent(bids)
 async def copy(stream: onceflow.Stream) -> None:
-    """Send each bid on."""
+    """Forward each bid."""
     async for batch in stream.batches():
         frame = frame_of(batch, "auction", "bidder", "price", "date_time", "extra")
         await copies.send_batch(lines_of(frame))

@@ -1,4 +1,4 @@
-"""Query 1: every bid with its price in euros, an exact decimal number."""
+"""Query 1 (currency conversion): every bid with its price in euros, as an exact decimal."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ converted = app.topic("nexmark-q1", value_serializer="raw")
 
 @app.agent(bids)
 async def convert(stream: onceflow.Stream) -> None:
-    """Convert the prices. A decimal number becomes text in JSON, so that no digit is lost."""
+    """Convert the prices. Decimals are serialized as JSON strings to keep their precision."""
     async for batch in stream.batches():
         frame = frame_of(batch, "auction", "bidder", "price", "date_time", "extra")
         await converted.send_batch(lines_of(frame.with_columns(PRICE)))

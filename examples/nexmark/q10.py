@@ -1,4 +1,4 @@
-"""Query 10: all bids in Parquet files, in a directory for each minute."""
+"""Query 10 (file sink): all bids in Parquet files, with one directory per minute."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ files = Files(
 
 @app.agent(bids, sink=[files])
 async def store(stream: onceflow.Stream) -> AsyncIterator[pa.Table]:
-    """Store the columns of each batch as they are."""
+    """Yield each batch to the sink as Arrow data."""
     async for batch in stream.batches():
         frame = frame_of(batch, "auction", "bidder", "price", "date_time", "extra")
         yield frame.with_columns(MINUTE).to_arrow()

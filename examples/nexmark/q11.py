@@ -1,7 +1,6 @@
-"""Query 11: the sessions of each bidder: bids of which none is more than 10 seconds from the next.
+"""Query 11 (session window): the bids of each bidder, in sessions with a gap of 10 seconds.
 
-The bids of a bidder first come to one place, under a key of their own. There they are counted in
-columns.
+The bids are repartitioned by bidder, and then counted by a windowed aggregate.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ by_bidder = app.group_by(bids, lambda bid: str(bid.bidder), name="q11")
 
 
 def rows_of(ended: Any) -> list[bytes]:
-    """Return each session with its bidder, once, when it is over."""
+    """Serialize each closed session with its bidder."""
     bidder = pl.col("key").cast(pl.String).cast(pl.Int64)
     frame = pl.DataFrame(ended.to_arrow())
     return lines_of(frame.select(bidder=bidder, bids="count", opens="start_ms", closes="end_ms"))
@@ -33,6 +32,6 @@ sessions = app.windowed_aggregate(
 
 @app.agent(by_bidder)
 async def count(stream: onceflow.Stream) -> None:
-    """Count the bids of each bidder, which are their records' key now."""
+    """Count the bids per record key, which is the bidder after repartitioning."""
     async for batch in stream.batches():
         sessions.update(batch)

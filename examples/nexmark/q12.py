@@ -1,4 +1,4 @@
-"""Query 12: the bids of each bidder in 10 seconds of the time at which they are processed."""
+"""Query 12 (processing-time window): the number of bids of each bidder per 10 seconds."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ counted = app.topic("nexmark-q12", value_serializer="json")
 
 
 async def tell(key: tuple[int, tuple[float, float]], number: int) -> None:
-    """Send the result of a window, once."""
+    """Emit the final result of a window."""
     bidder, (start, _) = key
     await counted.send(value={"bidder": bidder, "opens": int(start) * 1000, "bids": number})
 
@@ -22,7 +22,7 @@ numbers = numbers.tumbling(10, grace=10)
 
 @app.agent(bids)
 async def arrive(stream: faust.StreamT[Bid]) -> None:
-    """Send each bid to its bidder's place. What is sent has the present time."""
+    """Repartition by bidder. The new record's timestamp is the current processing time."""
     async for bid in stream:
         await arrived.send(key=str(bid.bidder), value=bid)
 

@@ -1,4 +1,4 @@
-"""Query 13: bids joined with a fixed list, by the number of the auction."""
+"""Query 13 (side input): bids joined with a static lookup table by auction id."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ joined = app.topic("nexmark-q13", value_serializer="raw")
 
 @app.agent(bids)
 async def join(stream: onceflow.Stream) -> None:
-    """Join each batch with the list."""
+    """Join each batch with the lookup table."""
     async for batch in stream.batches():
         frame = frame_of(batch, "auction", "bidder", "price", "date_time")
         found = frame.join(VALUES, left_on=pl.col("auction") % 10_000, right_on="key")

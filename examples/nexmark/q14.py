@@ -1,4 +1,4 @@
-"""Query 14: bids of middling prices, the time of day, and how often a letter is in their text."""
+"""Query 14 (computed columns): bids in a price range, with the time of day and a letter count."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import onceflow
 from nexmark.events import app, bids, frame_of, lines_of
 
 THOUSANDTHS = pl.col("price") * 908
-"""Of the price in euros: whole numbers, which are exact."""
+"""The price in thousandths of a euro, as an integer so that it is exact."""
 
 HOUR = pl.from_epoch("date_time", "ms").dt.hour()
 TIME = (
@@ -24,7 +24,7 @@ computed = app.topic("nexmark-q14", value_serializer="raw")
 
 @app.agent(bids)
 async def compute(stream: onceflow.Stream) -> None:
-    """Choose and compute by columns."""
+    """Filter the bids and compute the new columns."""
     async for batch in stream.batches():
         frame = frame_of(batch, "auction", "bidder", "price", "date_time", "extra")
         wanted = frame.filter((THOUSANDTHS > 1_000_000_000) & (THOUSANDTHS < 50_000_000_000))

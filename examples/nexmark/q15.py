@@ -1,7 +1,7 @@
-"""Query 15: per day the number of bids, of bidders and of auctions, by price.
+"""Query 15 (distinct counts): bids, bidders and auctions per day and price band.
 
-All bids of a day would meet in one partition. So the bids of a batch are first made one record, in
-which each bidder and auction stands once, and only these records are brought together.
+The day is a hot key: all of its bids belong to one partition. Each batch is therefore
+pre-aggregated into one record per day, and only these records are repartitioned.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from nexmark.events import DAY, NOBODY, RANK, app, bids, frame_of
 
 
 class Part(faust.Record):
-    """Bids of a batch on one day: how many of each rank, and whose and on what, each pair once."""
+    """A batch's bids of one day: counts, distinct bidders and distinct auctions per price band."""
 
     day: str
     bids: list[list[int]]
@@ -29,7 +29,7 @@ seen = app.Table("seen", default=list)
 
 @app.agent(bids)
 async def divide(stream: onceflow.Stream) -> None:
-    """Make a record of the bids that a batch has of a day."""
+    """Pre-aggregate each batch into one record per day."""
     async for batch in stream.batches():
         frame = frame_of(batch, "auction", "bidder", "price", "date_time").with_columns(DAY, RANK)
         for (day,), rows in frame.group_by("day"):
@@ -44,7 +44,7 @@ async def divide(stream: onceflow.Stream) -> None:
 
 @app.agent(parts)
 async def join(stream: faust.StreamT[Part]) -> None:
-    """Count who was not seen before on that day, at all and in a rank."""
+    """Merge the partial results, counting each bidder and auction once per day and price band."""
     async for part in stream:
         counts = {**NOBODY, **days[part.day]}
         for number, rank in part.bids:

@@ -1,7 +1,7 @@
-"""Query 16: per channel and day the number of bids, of bidders and of auctions, by price.
+"""Query 16 (distinct counts): bids, bidders and auctions per channel, day and price band.
 
-Each batch is first summed up by itself, so that tables are asked once for each channel, bidder and
-auction in it.
+Each batch is pre-aggregated, so that the tables are read once per distinct channel, bidder and
+auction instead of once per bid.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ counted = app.topic("nexmark-q16", key_type=str, value_serializer="json")
 by_channel = app.group_by(bids, lambda bid: bid.channel, name="q16")
 channels = app.Table("q16-channels", default=dict)
 seen = app.Table("q16-seen", default=int)
-"""For each bidder and auction of a channel and day, a bit per rank."""
+"""For each bidder and auction of a channel and day: a bit mask of the price bands seen."""
 
 
 @app.agent(by_channel)
 async def count(stream: onceflow.Stream) -> None:
-    """Add up the bids of each channel, and count who was not seen there before on that day."""
+    """Update the bid counts and the distinct counts of each channel and day."""
     async for batch in stream.batches():
         frame = frame_of(batch, "channel", "auction", "bidder", "price", "date_time")
         frame = frame.select("channel", "auction", "bidder", DAY, MINUTE, RANK)

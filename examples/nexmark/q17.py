@@ -1,4 +1,4 @@
-"""Query 17: per auction and day the number of bids, and what prices they offered."""
+"""Query 17 (aggregation): the number of bids and price statistics per auction and day."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NUMBERS = {
     "max_price": (PRICE.max(), max),
     "sum_price": (PRICE.sum(), add),
 }
-"""How each is computed from the bids of a batch, and how two results become one."""
+"""For each statistic: its expression over a batch, and the function that merges two results."""
 
 offered = app.topic("nexmark-q17", key_type=str, value_serializer="json")
 prices = app.Table("prices", default=dict)
@@ -26,7 +26,7 @@ prices = app.Table("prices", default=dict)
 
 @app.agent(bids)
 async def summarise(stream: onceflow.Stream) -> None:
-    """Sum up each batch by itself, and add that to what is known."""
+    """Aggregate each batch, and merge the result into the table."""
     numbers = {name: number for name, (number, _) in NUMBERS.items()}
     async for batch in stream.batches():
         frame = frame_of(batch, "auction", "price", "date_time")

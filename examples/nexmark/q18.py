@@ -1,4 +1,4 @@
-"""Query 18: the last bid of each bidder on each auction."""
+"""Query 18 (deduplication): the latest bid of each bidder on each auction."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ times = app.Table("times", default=int)
 
 @app.agent(bids)
 async def keep_last(stream: onceflow.Stream) -> None:
-    """Send on each bid that is not older than the last one; readers keep the last of a key."""
+    """Emit each bid that is not older than the stored one. Consumers keep the last per key."""
     async for batch in stream.batches():
         frame = frame_of(batch, "auction", "bidder", "date_time").with_row_index("row")
         last = frame.sort("date_time", "row").unique(["auction", "bidder"], keep="last")

@@ -1,4 +1,4 @@
-"""Query 19: the ten highest bids on each auction."""
+"""Query 19 (top N): the ten highest bids on each auction."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ highest = app.Table("highest", default=list)
 
 @app.agent(bids)
 async def rank(stream: faust.StreamT[Bid]) -> None:
-    """Send an auction's list whenever it changes. Of equal prices the earlier one stands first."""
+    """Emit an auction's list whenever it changes. Among equal prices, earlier bids rank first."""
     async for bid in stream:
         known = highest[bid.auction]
         if len(known) == PLACES and bid.price <= known[-1]["price"]:

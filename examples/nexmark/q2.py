@@ -1,4 +1,4 @@
-"""Query 2: the bids on some of the auctions."""
+"""Query 2 (filter): the bids on selected auctions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ chosen = app.topic("nexmark-q2", value_serializer="raw")
 
 @app.agent(bids)
 async def choose(stream: onceflow.Stream) -> None:
-    """Send on the bids on every 123rd auction."""
+    """Forward the bids on every 123rd auction."""
     async for batch in stream.batches():
         frame = frame_of(batch, "auction", "price")
         await chosen.send_batch(lines_of(frame.filter(pl.col("auction") % 123 == 0)))

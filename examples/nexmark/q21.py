@@ -1,4 +1,4 @@
-"""Query 21: bids with the number of their channel, which for most of them stands in the address."""
+"""Query 21 (string parsing): bids with their channel id, which usually comes from the URL."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ named = app.topic("nexmark-q21", value_serializer="raw")
 
 @app.agent(bids)
 async def name(stream: onceflow.Stream) -> None:
-    """Send on the bids whose channel has a number."""
+    """Forward the bids that have a channel id."""
     async for batch in stream.batches():
         frame = frame_of(batch, "auction", "bidder", "price", "channel", "url")
         rows = frame.with_columns(channel_id=CHANNEL_ID).drop("url").drop_nulls("channel_id")

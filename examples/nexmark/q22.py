@@ -1,4 +1,4 @@
-"""Query 22: bids with the three directories of the address that they came from."""
+"""Query 22 (string parsing): bids with the three directories of their URL."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ split = app.topic("nexmark-q22", value_serializer="raw")
 
 @app.agent(bids)
 async def split_urls(stream: onceflow.Stream) -> None:
-    """Take the address apart."""
+    """Split the URL into its directories."""
     async for batch in stream.batches():
         frame = frame_of(batch, "auction", "bidder", "price", "channel", "url")
         directories = {f"dir{place}": PARTS.list.get(place + 2) for place in (1, 2, 3)}

@@ -1,6 +1,6 @@
-"""Query 3: who sells something of category 10 in Oregon, Idaho or California.
+"""Query 3 (stream-stream join): sellers in Oregon, Idaho or California with items of category 10.
 
-Auctions of other categories are left out before the join, so that none of them waits in it.
+Auctions of other categories are filtered out before the join, which keeps its state small.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ IS_THERE = pl.col("state").is_in(["OR", "ID", "CA"])
 
 
 def seller_of(auction: Auction) -> str:
-    """Return the key under which an auction meets its seller, or leave it out."""
+    """Return the join key of an auction, or skip an auction of another category."""
     if auction.category != 10:
         raise Skip
     return str(auction.seller)
@@ -27,7 +27,7 @@ by_seller = app.group_by(auctions, seller_of, name="q3")
 
 @app.agent(app.join(people, by_seller, within=(-DAY_S, DAY_S), grace=10, name="q3").at_once())
 async def tell(stream: onceflow.Stream) -> None:
-    """Send where the seller is; the auction may have come before."""
+    """Emit the seller's location. The auction may arrive before the seller's record."""
     async for batch in stream.batches():
         pairs = pairs_of(batch.sides(), "name city state", "id").filter(IS_THERE)
         await sellers.send_batch(lines_of(pairs.select("name", "city", "state", "id")))

@@ -1,4 +1,4 @@
-"""Query 4: the average of the winning prices in each category."""
+"""Query 4 (join and aggregation): the average winning price in each category."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ IS_VALID = pl.col("date_time") <= pl.col("expires")
 
 
 class Rise(faust.Record):
-    """By how much bids raise the highest prices of a category, and how many auctions are new."""
+    """The increase in a category's sum of highest prices, and its number of new auctions."""
 
     category: int
     cents: int
@@ -28,7 +28,7 @@ numbers = app.Table("q4-numbers", default=int)
 
 @app.agent(app.join(auctions, bids, within=(0, DAY_S), grace=10, name="q4").at_once())
 async def compare(stream: onceflow.Stream) -> None:
-    """Find the highest bid of each auction, and send on by how much it is more than before."""
+    """Track the highest bid of each auction, and emit the increases per category."""
     async for batch in stream.batches():
         pairs = pairs_of(batch.sides(), "id category expires", "price date_time").filter(IS_VALID)
         found: dict[int, Rise] = {}
@@ -46,7 +46,7 @@ async def compare(stream: onceflow.Stream) -> None:
 
 @app.agent(rises)
 async def average(stream: faust.StreamT[Rise]) -> None:
-    """Add up the rises. Each counts exactly once, so the sums are right."""
+    """Sum the increases. Exactly-once processing keeps these incremental sums correct."""
     async for rise in stream:
         category = rise.category
         sums[category] += rise.cents

@@ -1,7 +1,7 @@
-"""Query 5: the auctions with the most bids in 10 seconds, every 2 seconds.
+"""Query 5 (hopping window): the auctions with the most bids in 10 seconds, every 2 seconds.
 
-Bids are counted in columns. When a window is over, the counts of all its auctions come to one
-place, where they are compared.
+A windowed aggregate counts the bids. Its final results are keyed by window, so that one partition
+can compare all auctions of a window.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ leading = app.topic("nexmark-q5", key_type=str, value_serializer="json")
 
 
 def windows_of(counted: Any) -> list[bytes]:
-    """Return the key of each count: when its window opens, in milliseconds since 1970."""
+    """Return the key of each count: the start of its window in milliseconds since 1970."""
     return [b"%d" % opens for opens in counted.starts_ms.to_pylist()]
 
 
@@ -47,7 +47,7 @@ async def count(stream: onceflow.Stream) -> None:
 
 @app.agent(counts)
 async def choose(stream: onceflow.Stream) -> None:
-    """Send the leaders of a window again whenever there are better ones."""
+    """Emit the top auctions of a window whenever they change."""
     async for batch in stream.batches():
         for rows in frame_of(batch, "opens", "auction", "bids").partition_by("opens"):
             opens = str(rows["opens"][0])

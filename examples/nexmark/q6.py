@@ -1,4 +1,4 @@
-"""Query 6: the average price that each seller got in the last ten auctions."""
+"""Query 6 (join and timers): each seller's average price over the last ten closed auctions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ last_ten = app.Table("q6-last-ten", default=list)
 
 
 async def close(key: str, seller: int) -> None:
-    """Count an auction, once it is over; auctions are over in the order of time."""
+    """Update the average when an auction ends. The timers fire in event-time order."""
     prices = last_ten[seller] = [*last_ten[seller][-9:], highest.pop(key)]
     average = sum(prices) // len(prices)
     await averages.send(value={"seller": seller, "auction": int(key), "price": average})
@@ -23,9 +23,9 @@ closing = app.Timers("q6-closing", on_due=close, grace=10)
 
 @app.agent(app.join(auctions, bids, within=(0, DAY_S), grace=10, name="q6"))
 async def compare(stream: faust.StreamT[tuple[Auction, Bid]]) -> None:
-    """Keep the highest price of each auction, where all auctions of its seller are."""
+    """Repartition by seller, and track the highest valid bid of each auction."""
     async for auction, bid in stream.group_by(lambda pair: str(pair[0].seller), name="seller"):
         if bid.date_time <= auction.expires:
-            key = f"{auction.id:012}"  # those that end together are in the order of their ids
+            key = f"{auction.id:012}"  # timers with the same time fire in key order
             highest[key] = max(highest[key], bid.price)
             closing.set(key, at=auction.expires / 1000, value=auction.seller)

@@ -1,7 +1,7 @@
-"""Query 7: the bids with the highest price in each 10 seconds.
+"""Query 7 (tumbling window): the bids with the highest price in each 10 seconds.
 
-All bids of a window have to meet in one partition. Only those are sent there that no earlier one of
-their own partition has beaten.
+The bids are repartitioned by window. To reduce that traffic, a bid is dropped if its input
+partition has already had a higher bid in the same window.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ highest = app.topic("nexmark-q7", value_serializer="json")
 
 
 async def tell(_: object, best: list[dict[str, object]]) -> None:
-    """Send the result of a window, once."""
+    """Emit the final result of a window."""
     for bid in best:
         await highest.send(value=bid)
 
@@ -25,11 +25,11 @@ prices = app.Table(
 ).tumbling(10, grace=4)
 
 here = app.Table("q7-here", default=int).tumbling(10, grace=4)
-"""The highest price in each partition."""
+"""The highest price per window in each input partition."""
 
 
 def window_of(bid: Bid) -> str:
-    """Return what the bids of a window meet by, or leave a bid out."""
+    """Return the window as the repartitioning key, or skip a bid that cannot be the highest."""
     if bid.price < here["price"].value():
         raise Skip
     here["price"] = bid.price
@@ -38,7 +38,7 @@ def window_of(bid: Bid) -> str:
 
 @app.agent(bids)
 async def compare(stream: faust.StreamT[Bid]) -> None:
-    """Bring the bids of a window together, and keep the highest ones."""
+    """Repartition by window, and keep the highest bids."""
     async for bid in stream.group_by(window_of, name="window"):
         best = prices["all"].value()
         if not best or bid.price > best[0]["price"]:

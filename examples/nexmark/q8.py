@@ -1,4 +1,4 @@
-"""Query 8: who registered and opened an auction in the same 10 seconds."""
+"""Query 8 (windowed join): people who registered and opened an auction in the same 10 seconds."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ told = app.Table("q8-told", default=bool)
 
 @app.agent(app.join(people, by_seller, within=(-10, 10), grace=10, name="q8").at_once())
 async def tell(stream: onceflow.Stream) -> None:
-    """Send each of them once, however many auctions there are."""
+    """Emit each matching person once, regardless of the number of auctions."""
     async for batch in stream.batches():
         person, auction = batch.sides()
         opens = frame_of(auction, "date_time").select(OPENS).to_series()

@@ -1,4 +1,4 @@
-"""Yesterday in the shop, as files of some 10,000 events: python day.py [EVENTS]."""
+"""Generate yesterday's shop events as JSON lines files: python day.py [EVENTS]."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from typing import Any
 
 COUNTRIES = ("AT", "CH", "DE", "FR", "IT")
 LATE_S = 25
-"""So much later than others an event may arrive."""
+"""The maximum delay of an out-of-order event, in seconds."""
 
 
 class Day:
-    """Events of one day by kind, in the order in which they arrive."""
+    """The events of one day by topic, in arrival order."""
 
     def __init__(self, start: datetime, seed: int = 1) -> None:
         self._start = start
-        self._random = random.Random(seed)  # noqa: S311 - nothing is kept secret by it
+        self._random = random.Random(seed)  # noqa: S311 - test data, not cryptography
         self._arrived: dict[str, list[tuple[float, dict[str, Any]]]] = {}
 
     def _add(self, kind: str, at_s: float, **event: Any) -> None:
@@ -28,7 +28,7 @@ class Day:
         self._arrived.setdefault(kind, []).append((arrival, {"at": at.isoformat(), **event}))
 
     def events(self, count: int) -> dict[str, list[dict[str, Any]]]:
-        """Return about so many events: customers, orders, payments, clicks."""
+        """Return about ``count`` events: customers, orders, payments and clicks."""
         chance = self._random
         people = [f"c{number}" for number in range(max(10, count // 100))]
         for customer in people:
@@ -40,7 +40,7 @@ class Day:
             at_s, cents = chance.uniform(60, 72_000), chance.randrange(100, 50_000)
             order = {"order": f"o{number}", "cents": cents}
             self._add("orders", at_s, customer=chance.choice(people), **order)
-            if chance.random() < 0.9:  # a tenth never pays, some pay too late
+            if chance.random() < 0.9:  # 10% of orders are never paid, and some are paid late
                 self._add("payments", at_s + chance.uniform(1, 1000), **order)
         for _ in range(count * 4 // 10 // 6):
             at_s, customer = chance.uniform(60, 72_000), chance.choice(people)
@@ -54,7 +54,7 @@ class Day:
 
 
 def write(directory: Path, start: datetime, count: int) -> None:
-    """Write the events of a day, a file for each kind."""
+    """Write the events of a day, with one file per topic."""
     for kind, events in Day(start).events(count).items():
         lines = "".join(f"{json.dumps(event)}\n" for event in events)
         (directory / f"{kind}.jsonl").write_text(lines)

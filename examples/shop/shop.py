@@ -1,13 +1,11 @@
-"""An online shop: who buys, who visits, who pays, and whom to remind.
+"""An online shop with windows, joins, timers and two exactly-once database sinks.
 
-| rows of | are |
-|---|---|
-| `sales` | what the customers of a country bought in five minutes |
-| `visits` | clicks of a customer that are at most half an hour apart |
-| `settled` | orders that were paid within 15 minutes |
-| `reminders` | of orders that were not, and of a review two hours after a payment |
-
-The first three are in PostgreSQL, the last one is in SQLite.
+| Table | Database | Rows |
+|---|---|---|
+| `sales` | PostgreSQL | revenue per country in five-minute tumbling windows |
+| `visits` | PostgreSQL | session windows of a customer's clicks, with a gap of 30 minutes |
+| `settled` | PostgreSQL | orders that were paid within 15 minutes |
+| `reminders` | SQLite | payment reminders, and review requests two hours after a payment |
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ REVIEW_AFTER_S = 2 * 3600
 
 Row = dict[str, Any]
 Window = tuple[str, tuple[float, float]]
-"""A key, and when its window begins and ends."""
+"""The key of a windowed table: the record key, and the window's start and end."""
 
 app = onceflow.App(
     "webshop",
@@ -40,14 +38,14 @@ app = onceflow.App(
 
 
 class Customer(faust.Record):
-    """Somebody registers, or moves to another country."""
+    """A customer has registered or moved to another country."""
 
     customer: str
     country: str
 
 
 class Order(faust.Record):
-    """A customer buys something."""
+    """An order that a customer has placed."""
 
     order: str
     customer: str
@@ -55,14 +53,14 @@ class Order(faust.Record):
 
 
 class Payment(faust.Record):
-    """The money for an order has come."""
+    """The payment for an order."""
 
     order: str
     cents: int
 
 
 class Click(faust.Record):
-    """A customer looks at a page."""
+    """A page view."""
 
     customer: str
     page: str
@@ -75,23 +73,23 @@ clicks = app.topic("web-clicks", key_type=str, value_type=Click)
 
 
 def table(name: str, **columns: str) -> PostgreSQL:
-    """Return a table of PostgreSQL, which is made if it is missing."""
+    """Return a sink for a PostgreSQL table, which is created if it does not exist."""
     return PostgreSQL(DATABASE, table=name, create_table=columns)
 
 
 def time_of(seconds: float) -> str:
-    """Return a time as databases read it."""
+    """Format seconds since 1970 as an ISO 8601 timestamp."""
     return datetime.fromtimestamp(seconds, UTC).isoformat()
 
 
-# -- sales: an order finds its country at the customer, and is added up at the country --
+# -- sales: a temporal join with the customers, then tumbling windows per country --
 
 customers = app.Table("customers", history=2 * 86_400).follow(registered)
 by_customer = app.topic("web-orders-by-customer", key_type=str, value_type=Order)
 
 
 async def sales_end(window: Window, cents: int) -> AsyncIterator[Row]:
-    """Yield what a country bought, once, when the five minutes are over."""
+    """Yield the final revenue of a country when its window closes."""
     country, (start, _) = window
     yield {"country": country, "start": time_of(start), "cents": cents}
 
@@ -106,35 +104,35 @@ sales = app.Table(
 
 
 def customer_of(order: Order) -> str:
-    """Return the key of an order's customer."""
+    """Return the key for repartitioning by customer."""
     return order.customer
 
 
 def country_of(order: Order) -> str:
-    """Return where the customer lived at the time of the order."""
+    """Return the customer's country at the event time of the order (a temporal join)."""
     customer = customers[order.customer].value()
     return customer.country if customer else "unknown"
 
 
 @app.agent(orders)
 async def find_customer(stream: faust.StreamT[Order]) -> None:
-    """Bring each order to its customer's partition."""
+    """Repartition the orders by customer, to co-partition them with the customers table."""
     async for _ in stream.group_by(customer_of, name="customer", topic=by_customer):
         pass
 
 
 @app.agent(by_customer, after=[customers], wait=inf)
 async def sell(stream: Any) -> None:
-    """Bring each order to its country's partition, and add it up."""
+    """Repartition the orders by country, and add them to the windows."""
     async for event in stream.group_by(country_of, name="country").events():
         sales[event.key] += event.value.cents
 
 
-# -- visits: sessions of clicks --
+# -- visits: session windows of clicks --
 
 
 async def visit_ends(window: Window, number: int) -> AsyncIterator[Row]:
-    """Yield a visit, once, when it is over."""
+    """Yield a visit when its session window closes."""
     customer, (start, _) = window
     yield {"customer": customer, "start": time_of(start), "clicks": number}
 
@@ -155,7 +153,7 @@ async def visit(stream: faust.StreamT[Click]) -> None:
         visits[click.customer] += 1
 
 
-# -- payments: a join, and timers --
+# -- payments: a stream-stream join and timers --
 
 letters = SQLite("shop.db", table="reminders", create_table={"order_id": "TEXT", "about": "TEXT"})
 
@@ -166,7 +164,7 @@ paid = app.join(
 
 @app.agent(paid, sink=[table("settled", order_id="text", customer="text", cents="bigint")])
 async def settle(stream: faust.StreamT[tuple[Order, Payment | None]]) -> AsyncIterator[Row]:
-    """Write paid orders into the database."""
+    """Write paid orders to the database."""
     async for order, payment in stream:
         if payment is not None:
             yield {"order_id": order.order, "customer": order.customer, "cents": payment.cents}
@@ -176,14 +174,14 @@ async def settle(stream: faust.StreamT[tuple[Order, Payment | None]]) -> AsyncIt
 async def ask_for_payment(
     stream: faust.StreamT[tuple[Order, Payment | None]],
 ) -> AsyncIterator[Row]:
-    """Remind of orders that were not paid in time."""
+    """Yield a reminder for each order that the left join emits without a payment."""
     async for order, payment in stream:
         if payment is None:
             yield {"order_id": order.order, "about": "payment"}
 
 
 async def ask_for_review(order: str, _: object) -> AsyncIterator[Row]:
-    """Remind of a review, once, when its time has come."""
+    """Yield a review request when the order's timer fires."""
     yield {"order_id": order, "about": "review"}
 
 

@@ -1,4 +1,4 @@
-"""The shop's tests: they need no Kafka, no database, and no time to wait."""
+"""Tests of the shop. They need no broker and no database, and they control event time."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ NOON = 1_766_232_000.0
 
 @pytest.fixture
 async def shop(tmp_path: Path) -> AsyncIterator[TopologyDriver]:
-    """Run the application, imported anew for each test because an app runs once."""
+    """Import the application again for each test, because it can be started only once."""
     sys.modules.pop("shop", None)
     async with TopologyDriver(importlib.import_module("shop").app, tmp_path) as driver:
         yield driver
 
 
 def rows(shop: TopologyDriver, table: str) -> list[list[Any]]:
-    """Return the rows that a table would have got."""
+    """Return the rows that the application yielded to a sink."""
     return [list(json.loads(record.value or b"").values()) for record in shop.outputs(table)]
 
 
 async def order(shop: TopologyDriver, name: str, at: float) -> None:
-    """Let Ann buy something for 5 euros."""
+    """Feed an order of 5 euros from Ann."""
     value = {"order": name, "customer": "ann", "cents": 500}
     await shop.feed("web-orders", value, key=name, timestamp=at)
 
