@@ -21,6 +21,7 @@ COMMANDS = [
     line.partition("  #")[0].removeprefix("$ ").rstrip()
     for block in re.findall(r"```console\n(.*?)```", GUIDE, re.DOTALL)
     for line in block.splitlines()
+    if line.startswith("$ ")
 ]
 SPENT = "onceflow state get shop:app spent customer-0"
 WORKERS = "onceflow worker shop:app --processes 2"
@@ -121,7 +122,7 @@ def test_the_quick_start_ends_as_it_says(desk):
     for command in COMMANDS[COMMANDS.index("onceflow --version") + 1 :][:2]:
         desk.run(command)
     tried = desk.run("onceflow try shop:app few.jsonl --key customer")
-    assert tried.splitlines()[-1].split()[-2:] == ["customer-9", "300"]
+    assert tried.splitlines()[-1].split()[-2:] == ["customer-1", "300"]
 
     desk.start(WORKERS)
     ready = (desk.directory / "log").read_text

@@ -46,9 +46,7 @@ async def feed_orders(driver: TopologyDriver) -> None:
 
 
 def test_the_programs_are_the_ones_that_are_run_here():
-    assert len(README) == 2
-    assert "class Order" in README[0]
-    assert "app.join(" in README[1]
+    assert len(README) == 1
 
 
 async def test_the_program_sums_up_what_each_customer_spent(program, tmp_path):
@@ -58,17 +56,6 @@ async def test_the_program_sums_up_what_each_customer_spent(program, tmp_path):
         assert driver.table("spent") == {"ann": 7, "bob": 5}
         sums = {record.key: record.value for record in driver.outputs("totals")}
         assert sums == {b"ann": b"7", b"bob": b"5"}
-
-
-async def test_windows_close_and_joins_tell_who_has_not_paid(program, tmp_path):
-    module = program(README[0], README[1])
-    async with TopologyDriver(module.app, tmp_path) as driver:
-        await feed_orders(driver)
-        await driver.feed("payments", 5, key="bob")
-        await driver.advance(2000)
-        sums = {record.key: record.value for record in driver.outputs("per-minute")}
-        assert sums == {b"ann": b"7", b"bob": b"5"}
-        assert [record.key for record in driver.outputs("unpaid")] == [b"ann", b"ann"]
 
 
 def rows_of(path: Path) -> list[tuple[str, int]]:

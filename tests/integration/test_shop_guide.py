@@ -14,7 +14,7 @@ import pytest
 from shop_check.judge import judged
 
 DOCS = Path(__file__).parents[2] / "app/docs"
-SECTION = (DOCS / "shop.md").read_text("utf-8").partition("## Take in a day")[2].partition("\n## ")
+SECTION = (DOCS / "shop.md").read_text("utf-8").partition("## Backfill a day")[2].partition("\n## ")
 COMMANDS = re.findall(r"^\$ ((?:python|onceflow) .*)", SECTION[0], re.MULTILINE)
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long]

@@ -379,11 +379,16 @@ async def test_driver_refuses_unknown_tables_and_a_second_start(tmp_path):
             pass
 
 
-async def test_example_of_the_guide_passes(tmp_path):
-    [example] = re.findall(r"```python\n(.*?)```", GUIDE.read_text("utf-8"), re.DOTALL)
+@pytest.mark.parametrize(
+    "example",
+    re.findall(r"```python\n(.*?)```", GUIDE.read_text("utf-8"), re.DOTALL),
+    ids=["state", "windows"],
+)
+async def test_example_of_the_guide_passes(example, tmp_path):
     names = {"__name__": "guide"}
     exec(compile(example, str(GUIDE), "exec"), names)
-    await names["test_totals_follow_the_orders"](tmp_path)
+    [test] = (value for name, value in names.items() if name.startswith("test_"))
+    await test(tmp_path)
 
 
 async def test_a_task_that_sends_without_a_pause_lets_the_worker_commit_and_read(tmp_path):
