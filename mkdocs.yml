@@ -34,10 +34,13 @@ theme:
       scheme: slate
       toggle: { icon: material/weather-sunny, name: Switch to light mode }
 
+extra_css:
+  - site.css
+
 plugins:
   - search:
-      # Also split at punctuation and underscores, so that "lag" finds onceflow_offset_lag.
-      separator: '[\s\-_,:;=/()\[\]`"]+|\.(?!\d)'
+      # Also split at punctuation, but not at underscores: record_bound_s is one word.
+      separator: '[\s\-,:;=/()\[\]`"]+|\.(?!\d)'
 
 markdown_extensions:
   - tables
@@ -59,7 +62,7 @@ nav:
       - Overview: README.md
       - installation.md
       - quick-start.md
-      - comparison.md
+      - Comparison with other systems: comparison.md
   - Tutorials:
       - tutorial.md
       - shop.md
@@ -117,13 +120,13 @@ nav:
   - Reference:
       - Python API:
           - Overview: reference/api.md
-          - reference/api-app.md
-          - reference/api-streams.md
-          - reference/api-tables.md
-          - reference/api-batches.md
-          - reference/api-sinks.md
-          - reference/api-custom-sinks.md
-          - reference/api-testing.md
+          - Application: reference/api-app.md
+          - Topics, agents and streams: reference/api-streams.md
+          - Tables, windows and timers: reference/api-tables.md
+          - Batches and aggregates: reference/api-batches.md
+          - Sinks: reference/api-sinks.md
+          - Custom sinks: reference/api-custom-sinks.md
+          - Testing: reference/api-testing.md
       - reference/exceptions.md
       - reference/settings.md
       - reference/cli.md

@@ -41,9 +41,11 @@ def defaults_in_tables(text: str) -> list[tuple[str, str]]:
     """Each setting in a table with the columns Setting and Default, and the default shown there."""
     tables = re.findall(r"^\| setting \| default \|.*\n((?:\|.*\n)+)", text.lower(), re.MULTILINE)
     return [
-        (name, (value or "").strip(" `"))
+        (name, (value or "").strip(' `"'))
         for names, values in re.findall(r"^\| (`.*?`) \| ([^|]*)\|", "".join(tables), re.MULTILINE)
-        for name, value in itertools.zip_longest(re.findall(r"`(\w+)`", names), values.split(", "))
+        for name, value in itertools.zip_longest(
+            re.findall(r"`(\w+)`", names), re.split("[,;] ", values)
+        )
     ]
 
 

@@ -40,6 +40,10 @@ def test_every_diagram_is_left_for_mermaid_to_draw(site):
     assert built == written > 0
 
 
+def test_code_in_a_table_has_no_backslash_before_a_bar(site):
+    assert "&lt;table|json&gt;" in (site / "reference" / "cli" / "index.html").read_text("utf-8")
+
+
 def test_a_broken_link_and_a_page_outside_of_the_navigation_fail_the_build(tmp_path):
     (tmp_path / "docs").mkdir()
     (tmp_path / "docs" / "README.md").write_text("# Start\n\n[a](gone.md), [b](stray.md#gone)\n")

@@ -26,6 +26,8 @@ DOCUMENTS = {
 }
 BLOCK = re.compile(r"```python\n(.*?)```", re.DOTALL)
 REGISTRY = re.compile(r'schema_registry="http[^"]*"')
+UPGRADE = re.compile(r'(onceflow\.App\([^)]*?)after="[^"]*"')
+"""The new version of a blue/green upgrade, which runs here without its old version."""
 
 
 def programs(document: Path) -> list[str]:
@@ -51,7 +53,8 @@ async def test_a_program_of_the_guides_runs(name, tmp_path, monkeypatch):
     module = ModuleType(f"guide_{name.replace('-', '_')}")
     monkeypatch.setitem(sys.modules, module.__name__, module)
     registry = 'schema_registry="mock://tests", schema_registration="allow"'
-    exec(compile(REGISTRY.sub(registry, PROGRAMS[name]), name, "exec"), vars(module))
+    program = UPGRADE.sub(r"\1after=None", REGISTRY.sub(registry, PROGRAMS[name]))
+    exec(compile(program, name, "exec"), vars(module))
     if hasattr(module, "app"):
         async with TopologyDriver(module.app, tmp_path) as driver:
             await driver.settle()
