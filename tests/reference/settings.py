@@ -61,7 +61,8 @@ These variables are not settings, so they cannot be given as arguments or in `on
 
 | Variable | Meaning |
 | --- | --- |
-| `ONCEFLOW_BROKER` | Kafka bootstrap servers for workers and commands, as `host:port,host:port`. |
+| `ONCEFLOW_BROKER` | Kafka bootstrap servers for workers and commands, as `host:port,host:port`. \
+They replace the addresses in the application's broker URL, unless Faust's `BROKER_URL` is set. |
 | `ONCEFLOW_FILE` | Path of the settings file to read instead of `onceflow.toml`. |
 | `ONCEFLOW_INTO` | The suffix of `onceflow worker --into`, for other commands on that copy. |
 | `ONCEFLOW_META_ENDPOINTS` | Addresses of the coordinator cluster for `onceflow meta`. |
