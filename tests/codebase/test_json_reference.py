@@ -1,0 +1,191 @@
+"""The pages on JSON output and the HTTP API name exactly the fields that the code writes.
+
+Fields are read from the types of documents, or from the dict displays of the functions that build
+them. Names are compared section by section, without regard to their nesting.
+"""
+
+from __future__ import annotations
+
+import ast
+import dataclasses
+import inspect
+import pkgutil
+import re
+import textwrap
+import typing
+from enum import Enum, IntEnum
+
+import pytest
+from typer.main import get_command
+
+from codebase.sources import ROOT, expect_none, production
+from codebase.surface import commands
+from onceflow import cli
+from onceflow.http import questions
+from onceflow.http.protection import ROWS_PATH
+
+JSON_OUTPUT, HTTP_API = "json-output.md", "http-api.md"
+
+SOURCES = {
+    JSON_OUTPUT: {
+        "`lag`": "operate.lag:LagReport",
+        "`check`": "operate.check_rules:CheckReport",
+        "`config`": "settings:Explained",
+        "`topology`": "engine.runtime.topology:Topology operate.topology:Resources",
+        "`topic read`": "operate.printed_records:document_of_record,shown_bytes",
+        "`state get`, `state scan`": "cli.records_shown:document_of operate.stored_rows:StateRow",
+        "`state set`, `state delete`": "cli.state:_change operate.state_by_hand:plan_change",
+        "`try`": "operate.trial:Sent cli.records_shown:Shown.tables engine.tables.shapes:Window",
+        "`replay`": "operate.replay:Taken operate.past_rows:Row operate.saved_replay:Change",
+        "`audit`": "operate.audit:Audit",
+        "Dead-letter record": "cli.records_shown:summary_of operate.dead_letters:Origin,Replayed",
+        "`dlq list`": "cli.dlq:list_letters",
+        "`dlq show`": "cli.records_shown:document_of_letter operate.schemas:decoded_parts",
+        "`dlq replay`": "cli.records_shown:document_of_replay operate.dead_letters:LateFor "
+        "operate.dead_letters_replay:Readiness",
+        "`reset`": "cli.reset:document_of operate.reset:Again",
+        "`rescale`": "cli.rescale:document_of",
+        "`succession`": "cli.succession:document_of decisions.succession:Stage",
+        "`txn list`": "cli.txn_doing:listed",
+        "Transaction": "cli.txn_doing:summary_of "
+        "coordinator.vocabulary:HeuristicNote,TxnState,TxnStanding,Decision",
+        "`txn show`": "cli.txn_doing:shown,whole",
+        "`txn resolve`": "cli.txn_doing:Resolving.run",
+        "Evidence": "cli.txn_doing:evidence_of operate.resolve_transaction:TxnVerdict",
+        "`txn end-forgotten`": "cli.txn:end_forgotten",
+        "`meta transfer`": "cli.meta:transfer",
+        "`meta backup`": "cli.meta_backup:take_backup",
+        "`meta kv get`": "cli.meta_kv:get",
+        "`meta kv scan`": "cli.meta_kv:scan",
+        "`meta kv put`, `meta kv cas`, `meta kv delete`": "cli.meta_kv:_write",
+        "`kafka start`, `kafka status`": "localkafka.cluster:ClusterStatus",
+        "`kafka stop`": "cli.kafka:stop",
+    },
+    HTTP_API: {
+        "Health checks": "observe.health:Health.live,Health.ready,Health._heartbeats,_reason,"
+        "_task_document,Reason,WorkerState,TaskState",
+        "Query responses": "engine.runtime.queries:document_of,document_of_value,_shown,"
+        "Queries._page,Queries.as_of engine.tables.shapes:Window http.row_connection:reply_to",
+        "Worker status": "observe.board:WorkerDocument",
+        "Coordinator health checks": "observe.member:MemberView._verdict,MemberReason",
+        "Coordinator status": "observe.member:MemberDocument",
+    },
+}
+"""By page and heading: the types and functions that define a document, as ``module:name,name``."""
+
+
+class Found(typing.NamedTuple):
+    fields: set[str]
+    values: set[str]
+    """The members of enums, as JSON has them."""
+
+
+def collect(source: object, found: Found) -> None:
+    """Add what a type, including the types of its fields, or a function puts into a document."""
+    for argument in typing.get_args(source):
+        collect(argument, found)
+    source = typing.get_origin(source) or source
+    if inspect.isfunction(source):
+        found.fields.update(keys_in(source))
+    elif isinstance(source, type) and issubclass(source, Enum):
+        is_numbered = issubclass(source, IntEnum)
+        found.values.update(each.name.lower() if is_numbered else each.value for each in source)
+    elif dataclasses.is_dataclass(source) or {"_fields", "__struct_fields__"} & {*dir(source)}:
+        for name, kind in typing.get_type_hints(source).items():
+            found.fields.add(name)
+            collect(kind, found)
+
+
+def keys_in(function: typing.Any) -> set[str]:
+    """The constant keys that a function writes into dicts."""
+    # A command that is decorated with `with_options` is in the closure of its wrapper.
+    function = inspect.getclosurevars(function).nonlocals.get("function", function)
+    keys: list[ast.expr | None] = []
+    for node in ast.walk(ast.parse(textwrap.dedent(inspect.getsource(function)))):
+        if isinstance(node, ast.Dict):
+            keys += node.keys
+        elif isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Store):
+            keys.append(node.slice)
+    return {key.value for key in keys if isinstance(key, ast.Constant)}
+
+
+def sections(page: str) -> dict[str, str]:
+    text = (ROOT / "app" / "docs" / "reference" / page).read_text("utf-8")
+    parts = re.split(r"^#+ (.*)\n", text, flags=re.MULTILINE)[1:]
+    return dict(zip(parts[::2], parts[1::2], strict=True))
+
+
+def words_in_code(text: str) -> set[str]:
+    spans = re.findall(r"`([^`\n]+)`", re.sub(r"```.*?```", "", text, flags=re.DOTALL))
+    return set(re.findall(r"[\w-]+", " ".join(spans)))
+
+
+def first_column(text: str, head: str) -> str:
+    """The first cells of the tables whose first column has this head."""
+    tables = re.findall(rf"^\| {head} \|.*\n\| ---.*\n((?:\|.*\n)+)", text, re.MULTILINE)
+    return " ".join(row.split("|")[1] for table in tables for row in table.splitlines())
+
+
+def differences(text: str, sources: list[object]) -> set[str]:
+    found = Found(set(), set())
+    for source in sources:
+        collect(source, found)
+    missing = (found.fields | found.values) - words_in_code(text)
+    stale = words_in_code(first_column(text, "Field")) - found.fields
+    return {f"missing: {name}" for name in missing} | {f"stale: {name}" for name in stale}
+
+
+@pytest.mark.parametrize(
+    ("page", "heading"), [(page, heading) for page in SOURCES for heading in SOURCES[page]]
+)
+def test_a_section_names_the_fields_of_its_document(page, heading):
+    modules = [each.split(":") for each in SOURCES[page][heading].split()]
+    sources = [
+        pkgutil.resolve_name(f"onceflow.{module}:{name}")
+        for module, names in modules
+        for name in names.split(",")
+    ]
+    expect_none(differences(sections(page)[heading], sources))
+
+
+def test_the_status_of_a_coordinator_node_is_described():
+    """One function builds the documents of two commands."""
+    kind = pkgutil.resolve_name("onceflow_consensus.server.administration:Administration")
+    text = "".join(sections(JSON_OUTPUT)[f"`meta {name}`"] for name in ("status", "members"))
+    expect_none(differences(text, [kind.status, kind._addresses_of, kind._progress_of]))
+
+
+def test_missing_and_stale_fields_are_recognised():
+    def document():
+        return {"kept": 1, "list": [{"added": 2}]}
+
+    text = "| Field | Meaning |\n| --- | --- |\n| `kept`, `list[].removed` | Any. |\n"
+    assert differences(text, [document]) == {"missing: added", "stale: removed"}
+
+
+def test_every_command_with_json_output_has_a_section():
+    with_json = {
+        name.removeprefix("onceflow ")
+        for name, command in commands("onceflow", get_command(cli.app))
+        if any("--output" in each.opts for each in command.params)
+    }
+    assert set(re.findall(r"`([^`]+)`", " ".join(sections(JSON_OUTPUT)))) == with_json
+
+
+def test_every_path_is_described():
+    server = next(each.text for each in production() if each.name == "onceflow.http.server")
+    routes = re.findall(r'\.add_get\((ROWS_PATH \+ )?"([^"]*)"', server)
+    paths = {(ROWS_PATH if rows else "") + re.sub(r":.*}", "}", path) for rows, path in routes}
+    listed = first_column(sections(HTTP_API)["Endpoints"], "Path")
+    assert set(re.findall(r"`([^`]+)`", listed)) == paths
+
+
+def test_every_query_parameter_is_described():
+    listed = words_in_code(first_column(sections(HTTP_API)["Query parameters"], "Parameter"))
+    assert listed == questions._READERS.keys() - {"owner", "encoded"}
+
+
+def test_every_status_of_a_failed_query_is_described():
+    raised = {code for m in production() for code in re.findall(r"Unanswered\(\s*(\d+)", m.text)}
+    assert raised
+    expect_none(raised - set(first_column(sections(HTTP_API)["Status codes"], "Status").split()))
