@@ -26,13 +26,7 @@ theme:
     - navigation.top
     - search.highlight
     - toc.follow
-  palette:
-    - media: "(prefers-color-scheme: light)"
-      scheme: default
-      toggle: { icon: material/weather-night, name: Switch to dark mode }
-    - media: "(prefers-color-scheme: dark)"
-      scheme: slate
-      toggle: { icon: material/weather-sunny, name: Switch to light mode }
+  # No dark palette: the theme leaves the labels of Gantt diagrams dark, and so unreadable.
 
 extra_css:
   - site.css
