@@ -114,6 +114,7 @@ def test_a_row_before_a_slow_call_is_written_once(program_of, tmp_path, request,
         "postgres_place" if sink == "PostgreSQL" else "mariadb_place"
     )
     environ = {"SINK": sink, "DSN": database.dsn() if sink == "PostgreSQL" else database.dsn}
+    environ["ONCEFLOW_COORDINATOR"] = "127.0.0.1:9"  # Workers never wait for it.
     program = program_of(ROW_THEN_CALL)
     worker = program.start("one", **environ)
     until((tmp_path / "tried-3").exists)

@@ -297,6 +297,7 @@ class EpochDriver:
             or self.context.succession.is_changing
             or any(each.parts for each in by_wall)
             or self.work.has_due_work()
+            or any(task.has_marked_due for task in self.work.tasks.open.values())
         )
 
     def _is_behind(self) -> bool:
