@@ -95,13 +95,16 @@ def with_slow_reader(app, events):
     return app
 
 
-def window_callback_app():
-    """No timers, but a window callback that resets a table which the agent reads."""
+def window_callback_app(*, is_windowed=False):
+    """No timers, but a window callback that uses a table which the agent writes."""
     app, events, out = new_app()
     unbilled = app.Table("unbilled", default=int)
+    if is_windowed:
+        unbilled = unbilled.tumbling(3600, grace=GRACE_S)
 
     async def on_close(key, value):
-        await out.send(value=["billed", key, value, unbilled.pop(key[0], 0)])
+        amount = unbilled[key[0]].current() if is_windowed else unbilled.pop(key[0], 0)
+        await out.send(value=["billed", key, value, amount])
 
     windows = app.Table("windows", default=int, on_window_close=on_close).tumbling(
         10, grace=GRACE_S
@@ -192,6 +195,7 @@ APPS = {
     "timers": timers_app,
     "timers beside a slower reader": lambda: timers_app(has_second_reader=True),
     "window callback with a table": window_callback_app,
+    "window callback with a window": lambda: window_callback_app(is_windowed=True),
     "windows": windows_app,
     "joins": join_app,
 }

@@ -105,7 +105,7 @@ class Taker:
             admitted = self._admitted(partition)
             if not admitted:
                 continue
-            if self.gate.closed or len(collected.records) >= self.most:
+            if self.gate.closed or self.cursor.is_awaited or len(collected.records) >= self.most:
                 return partition
             if self.within_s is not None and moment >= collected.due_s:
                 return partition
@@ -160,6 +160,7 @@ class Taker:
         if not collected.records:
             del self.held[partition]
             self.cursor.collected.remove(collected)
+        self.cursor.is_awaited = self.cursor.is_awaited and bool(self.cursor.collected)
         last, index = due[-1]
         taken = self.cursor.taken
         taken[partition] = max(taken.get(partition, 0), last.run.offsets[index] + 1)

@@ -81,6 +81,11 @@ class GivenUp(EndsWithEpoch):
         self.has_new = True
         self._rows.add(row)
 
+    @property
+    def has_left_out(self) -> bool:
+        """Whether the attempt has deleted an entry whose callback failed in an earlier one."""
+        return bool(self._left_out)
+
     def leaves_out(self, row: ClosedRow) -> bool:
         if row not in self._rows:
             return False
@@ -206,6 +211,10 @@ class Callbacks:
             await _within(self.context.settings.record_bound_s, running)
         except (Exception, SystemExit) as error:  # noqa: BLE001 - loop root: the app's own code
             failure = error
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) is None or task.cancelling():
+                raise
+            failure = error  # The callback awaited something that was cancelled elsewhere.
         if self.gate.stamp is not self.stamp or self.gate.rejected is not None:
             raise StaleAttempt(
                 f"The attempt in which {table.callback} of {table.name} ran was aborted; it is "

@@ -7,7 +7,7 @@ records, and the callbacks run in the open transaction. The outcome is that of a
 record, without the commits. Kafka Streams calls this punctuation.
 
 Only tasks in which the order can be observed pay for it: those with event-time timers, or with a
-window callback that uses a table without windows. In other tasks a window's result is the same
+window callback that uses another table. In other tasks a window's result is the same
 whenever it closes.
 """
 
@@ -21,6 +21,7 @@ from functools import cached_property
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from onceflow.decisions import epoch_events as ev
 from onceflow.engine.event_time.callbacks import Callbacks, GivenUp
 from onceflow.engine.event_time.due_queues import DueQueue, queue_of
 from onceflow.engine.event_time.timed_partition import TimedPartition
@@ -30,9 +31,9 @@ from onceflow.engine.event_time.watermarks import (
     finished_position,
     slowest_ms,
 )
-from onceflow.engine.records.agent_inspection import tables_in
 from onceflow.engine.records.effects import fail_attempt
 from onceflow.engine.records.event import current_record
+from onceflow.engine.records.lockstep import let_catch_up
 from onceflow.engine.records.open_records import LatestTime
 from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.errors import ProcessingError, StaleAttempt
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from onceflow.engine.event_time.task_clocks import TaskClocks
     from onceflow.engine.records.gate import Cursor, Gate
     from onceflow.engine.records.graph import Graph
+    from onceflow.engine.records.inbox import Inbox
     from onceflow.engine.records.reader import Batch
     from onceflow.engine.stores.table_partition import TablePartition
     from onceflow.engine.stores.task import Task
@@ -102,11 +104,9 @@ class _Schedule:
             rest = [
                 reader
                 for reader in each.readers
-                if reader.cursor is cursor
-                or reader.input.partition != partition
-                or not reader.can_catch_up
+                if reader.cursor is cursor or reader.input.partition != partition
             ]
-            is_shared = each.queue is not None and 0 < len(rest) < len(each.readers)
+            is_shared = 0 < len(rest) < len(each.readers)
             if is_shared and each.queue and each.queue.first_due_ms(slowest_ms(rest)) is not None:
                 return True
         return False
@@ -126,6 +126,7 @@ class Punctuator:
 
     context: Context
     gate: Gate
+    inbox: Inbox
     graph: Graph
     clocks: TaskClocks
     cursors: Callable[[Partition], list[Cursor]]
@@ -135,14 +136,17 @@ class Punctuator:
         self._schedules: dict[Partition, _Schedule | None] = {}
         self._callbacks: Callbacks | None = None
         self._fired = asyncio.Event()
-        self._delayed_commit_s = 0.0
+        self._delaying_since_s: float | None = None
+        """Since when readers pause although the gate is closing."""
         self._due: _Schedule | None = None
         """The task for whose callbacks the readers pause."""
-        self._paused: tuple[Cursor, float] | None = None
-        """The reader that paused first, and when."""
-        self._priority: tuple[Cursor, float] | None = None
-        """A reader that had to wait for a slow agent, and until when the others wait for it. Else
-        it would process one record per slow call for as long as it has timers to fire."""
+        self._paused: tuple[Partition, float] | None = None
+        """The partition whose reader paused first, and when."""
+        self._priority: tuple[Sequence[Cursor], float] | None = None
+        """Readers that had to wait for a slow agent, and until when the others wait for them. Else
+        they would process one record per slow call for as long as they have timers to fire."""
+        self._awaits_end = False
+        """Whether a commit or an abort was requested, before which no further callback runs."""
 
     @cached_property
     def partition_counts(self) -> frozenset[int]:
@@ -152,15 +156,10 @@ class Punctuator:
     @cached_property
     def _observing(self) -> list[StoredTable]:
         """The tables whose callbacks can observe, or be observed by, the records around them."""
-        tables = self.context.tables()
         return [
             table
-            for table in tables
-            if _has_callback(table)
-            and (
-                table.callback == "on_due"
-                or not all(each.follows_clock for each in tables_in(table.mentioned, tables))
-            )
+            for table in self.context.tables()
+            if _has_callback(table) and (_is_timers(table) or self.graph.used_by_callback(table))
         ]
 
     @property
@@ -171,24 +170,29 @@ class Punctuator:
     def interrupts(self, cursor: Cursor, batch: Batch, index: int) -> bool:
         """Return whether a reader must await `step` before it takes a record of a batch."""
         gate = self.gate
-        if gate.is_punctuating:
+        if gate.is_punctuating or (self._awaits_end and not gate.closed):
             return True
-        if (gate.closed or gate.asked or gate.rejected or cursor.in_progress) and self._is_off():
+        if (gate.closed or gate.asked or gate.rejected or cursor.in_progress) and self._is_off(
+            batch
+        ):
             return False
         if self._due is not None or (self._priority is not None and self._yields(cursor)):
             return True
-        schedule = self._schedule_of(batch.partition)
+        return self._finds_due(cursor, batch.partition, batch.run.offsets[index], index)
+
+    def _finds_due(self, cursor: Cursor, partition: Partition, offset: int, index: int) -> bool:
+        """Advance the watermarks; return whether callbacks have to run before a record."""
+        schedule = self._schedule_of(partition)
         if schedule is None or (cursor.in_progress and index % _CONCURRENT_EVERY):
             return False
-        self._advance(schedule, cursor, batch.partition, batch.run.offsets[index])
+        self._advance(schedule, cursor, partition, offset)
         if schedule.first_due() is not None:
-            self._due, self._paused = schedule, (cursor, monotonic())
+            self._due, self._paused = schedule, (partition, monotonic())
             return True
-        return (
-            len(schedule.readers) > 1
-            and not gate.closed
-            and schedule.waits_for_other_reader(cursor, batch.partition)
-        )
+        if len(schedule.readers) > 1 and schedule.waits_for_other_reader(cursor, partition):
+            let_catch_up(cursor, partition, self.cursors(partition))
+            return True
+        return False
 
     async def step(self) -> None:
         """Run due callbacks if no record is in flight, else wait a moment.
@@ -197,23 +201,26 @@ class Punctuator:
         """
         gate, schedule = self.gate, self._due
         is_quiet = not (gate.is_punctuating or any(each.in_progress for each in gate.cursors))
-        if schedule is not None and is_quiet:
+        if gate.closed and self._delaying_since_s is None:
+            self._delaying_since_s = monotonic()
+        if schedule is not None and is_quiet and (gate.closed or not self._awaits_end):
             await self._fire(schedule)
             return
         with suppress(TimeoutError):
             async with asyncio.timeout(_TURN_S):
                 await self._fired.wait()
 
-    def _is_off(self) -> bool:
-        """Return whether due entries have to wait for the end of the epoch."""
-        gate, record = self.gate, current_record()
+    def _is_off(self, batch: Batch) -> bool:
+        """Return whether a reader takes its next record even if entries are due."""
+        gate, record, since_s = self.gate, current_record(), self._delaying_since_s
+        delay_s_max = self.context.settings.record_bound_s * _COMMIT_DELAY_SHARE
         return (
             gate.rejected is not None
-            # A record in flight needs the next one, so the pause would never end.
-            or bool(gate.asked)
+            # A record in flight needs this one, so the pause would never end.
+            or batch.partition.topic in gate.asked
             or (record is not None and not record.acked and record.batch.stamp is gate.stamp)
-            # A reader has to catch up for the commit, which must not time out because of callbacks.
-            or self._delayed_commit_s > self.context.settings.record_bound_s * _COMMIT_DELAY_SHARE
+            # The reader has to catch up for a commit, which must not time out because of callbacks.
+            or (since_s is not None and monotonic() - since_s > delay_s_max)
         )
 
     def _yields(self, cursor: Cursor) -> bool:
@@ -221,18 +228,20 @@ class Punctuator:
         if self._priority is None:
             return False
         first, until_s = self._priority
-        if self.gate.closed or not (first.batch or first.batches) or monotonic() > until_s:
+        has_records = any(each.batch or each.batches for each in first)
+        if self.gate.closed or not has_records or monotonic() > until_s:
             self._priority = None
             return False
-        return cursor is not first
+        return cursor not in first
 
     def _advance(
         self, schedule: _Schedule, cursor: Cursor, partition: Partition, offset: int
     ) -> None:
         """Move the watermarks of a task; ``cursor`` is about to take the record at ``offset``."""
+        is_simple = not (cursor.in_progress or cursor.collected)
         for reader in schedule.readers:
             own = reader.input.partition
-            is_here = reader.cursor is cursor and own == partition and not cursor.in_progress
+            is_here = is_simple and reader.cursor is cursor and own == partition
             reader.advance(offset if is_here else finished_position(reader.cursor, own))
         for each in schedule.tables:
             if each.readers and (reached_ms := slowest_ms(each.readers)) > each.watermark_ms:
@@ -245,11 +254,13 @@ class Punctuator:
         """Run the due callbacks of a task for one turn. The closing gate waits meanwhile."""
         gate, stamp, now_s = self.gate, self.gate.stamp, monotonic()
         if self._paused is not None and (waited_s := now_s - self._paused[1]) > _TURN_S:
-            self._priority = self._paused[0], now_s + waited_s
+            self._priority = self.cursors(self._paused[0]), now_s + waited_s
         gate.is_punctuating, self._paused = True, None
         try:
             while (first := schedule.first_due()) is not None and monotonic() < now_s + _TURN_S:
                 await self._call_back(schedule, *first)
+                if self._ends_epoch():
+                    break
         except (StaleAttempt, ProcessingError, asyncio.CancelledError) as error:
             if gate.stamp is stamp:
                 self._fail(error)
@@ -258,7 +269,6 @@ class Punctuator:
             return
         finally:
             if gate.stamp is stamp:
-                self._delayed_commit_s += monotonic() - now_s if gate.closed else 0.0
                 self._resume(schedule)
         if first is None:
             self._due = None
@@ -282,11 +292,27 @@ class Punctuator:
             self._callbacks = Callbacks(context, self.gate, self.clocks.tasks, self.given_up)
         await self._callbacks.call(due.table, due.part, arguments, arguments.moment_ms)
 
+    def _ends_epoch(self) -> bool:
+        """End the epoch because of a callback that ``on_error="skip"`` skips; return whether so.
+
+        Its effects need an abort. The next attempt commits as soon as it has left that callback
+        out: if it read on, it might meet another failure each time and never commit.
+        """
+        if self.given_up.has_new:
+            self._fail(StaleAttempt("It failed, and is skipped."))
+        elif self.given_up.has_left_out and not self._awaits_end:
+            self._awaits_end = True
+            self.inbox.post(ev.CommitDue(ev.CommitReason.ISOLATION))
+        return self._awaits_end
+
     def _fail(self, error: BaseException) -> None:
-        """Keep an epoch from being committed in which a callback did not run to its end."""
-        fail_attempt(self.gate, StaleAttempt(f"A callback did not run to its end: {error!r}"))
+        """Abort an attempt in which a callback did not run to its end."""
+        fail_attempt(self.gate, StaleAttempt(f"A callback did not finish. {error}"))
+        self._awaits_end = True
         if isinstance(error, ProcessingError):
             self.context.fail(error)
+        elif self.gate.rejected is not None:
+            self.inbox.refused(self.gate.rejected)
 
     def _resume(self, schedule: _Schedule) -> None:
         """Let records be processed again, by the watermarks that the callbacks have run at."""
@@ -330,13 +356,20 @@ class Punctuator:
             return reader
 
         tables: list[_ClockedTable] = []
+        # A record must be late for both writers of a window or for neither, so its watermark moves
+        # only at commits. So do those of the other windows, which its callback may write.
+        has_shared = any(each.name in self._shared for each, _ in clocks.parts(task))
         for table, _ in clocks.parts(task):
             if not isinstance(table, StoredTable) or table.kind.due is None:
                 continue
             feeds, part = clocks.feeds(table, task), table.parts[task.id.number]
             read = {p: self.cursors(p) for p in task.clock.inputs if p.topic in feeds}
             readers: list[ReaderTime] = []
-            if _has_callback(table) and all(read.values()) and not self._has_two_writers(table):
+            if (
+                _has_callback(table)
+                and all(read.values())
+                and (_is_timers(table) or not has_shared)
+            ):
                 holding = clocks.holding(task, feeds)
                 readers = [time_of(p, each, holding) for p in read for each in read[p]]
             start_ms = clocks.bounded_ms(table, task, task.clock.reached_ms(feeds))
@@ -345,24 +378,28 @@ class Punctuator:
             tables.append(_ClockedTable(table, part, queue, readers, start_ms))
         return _Schedule(task, tables, [*times.values()])
 
-    def _has_two_writers(self, table: StoredTable) -> bool:
-        """Return whether two agents write windows for the same records.
-
-        A record must be late for both or for neither, so lateness may change only at a commit.
-        """
-        return table.callback != "on_due" and table.name in self._shared
-
     @cached_property
     def _shared(self) -> frozenset[str]:
-        return self.graph.shared_tables()
+        """The names of the windowed tables with a callback that two agents of a topic use."""
+        return self.graph.shared_tables().intersection(
+            [
+                each.name
+                for each in self.context.tables()
+                if _has_callback(each) and not _is_timers(each)
+            ]
+        )
 
     def reset(self) -> None:
         """Forget the schedules, because the next epoch or attempt begins."""
         self._schedules.clear()
-        self._delayed_commit_s = 0.0
-        self._due = self._paused = self._callbacks = None
+        self._awaits_end = False
+        self._due = self._paused = self._callbacks = self._delaying_since_s = None
 
 
 def _has_callback(table: StoredTable) -> bool:
     """Return whether the application is called for the due entries of a table, in event time."""
     return table.follows_clock and table.closes_windows() and table.alone_in is None
+
+
+def _is_timers(table: StoredTable) -> bool:
+    return table.callback == "on_due"

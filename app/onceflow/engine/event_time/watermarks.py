@@ -47,12 +47,6 @@ class ReaderTime:
         """Whether tables wait for this reader."""
         return not self.is_idle or bool(self.input.unfinished)
 
-    @property
-    def can_catch_up(self) -> bool:
-        """Whether the reader will reach the other readers of its partition without a commit."""
-        cursor = self.cursor
-        return not (self.input.partition in cursor.resting or cursor.collected)
-
 
 def finished_position(cursor: Cursor, partition: Partition) -> int | None:
     """Return the offset below which a cursor has finished all records; None if that is unknown."""

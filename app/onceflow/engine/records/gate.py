@@ -128,6 +128,7 @@ class Cursor:
             records fail, or take long. So a record that fails has had no effects anywhere.
         followers: the readers that wait until this one has read what it has of a partition; see
             `lockstep.order`.
+        is_awaited: whether another reader waits for the records that a ``take()`` has collected.
     """
 
     gate: Gate
@@ -149,6 +150,7 @@ class Cursor:
     resting: set[Partition] = field(default_factory=set[Partition])
     first_until_s: float = 0.0
     followers: dict[Partition, list[Cursor]] = field(default_factory=dict[Any, Any])
+    is_awaited: bool = False
 
     def push(self, batch: Batch) -> None:
         """Append a batch and wake one reader."""

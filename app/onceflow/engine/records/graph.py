@@ -19,6 +19,7 @@ from onceflow.engine.records.agent_inspection import (
     callback_sends,
     connections_of,
     reached_by,
+    tables_in,
     topic_names,
 )
 from onceflow.errors import ConfigError
@@ -147,6 +148,13 @@ class Graph:
         """What ``on_window_close`` and ``on_due`` of the application's tables can reach."""
         callbacks = [each.callback_function for each in self._context.tables()]
         return self._reach([each for each in callbacks if not is_ours(each)])
+
+    def used_by_callback(self, table: Any) -> list[Any]:
+        """Return the other tables that a table's callback uses, as far as its code shows."""
+        tables = self._context.tables()
+        reached = {id(each) for each in self._reach([table.callback_function]) or ()}
+        reached |= {id(each) for each in tables_in(table.mentioned, tables)}
+        return [each for each in tables if id(each) in reached and each is not table]
 
     # -- event time --
 

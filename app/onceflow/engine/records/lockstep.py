@@ -48,6 +48,16 @@ def order(partition: Partition, readers: Iterable[Cursor]) -> None:
             each.set_aside(None)
 
 
+def let_catch_up(reader: Cursor, partition: Partition, others: Iterable[Cursor]) -> None:
+    """Let the other readers of a partition come as far as one that has to wait for them."""
+    for each in reader.followers.pop(partition, ()):
+        each.resting.discard(partition)
+    for each in others:
+        if each is not reader:
+            each.is_awaited = any(held.partition == partition for held in each.collected)
+            each.waiters.wake_all()
+
+
 def began(at: Input, piece: Run) -> None:
     """Record that the readers of a partition get a piece now."""
     at.piece = piece, time.monotonic()

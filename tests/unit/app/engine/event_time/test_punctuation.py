@@ -83,6 +83,38 @@ async def test_a_timer_fires_before_a_later_record_cancels_it(
         assert reminded(driver) == expected
 
 
+async def bulk_insert(stream):
+    async for _ in stream.batches():
+        await asyncio.sleep(0.2)
+
+
+async def archive(stream):
+    async for _ in stream.take(1000, within=0.5):
+        pass
+
+
+def failing_once():
+    failed = []
+
+    async def check(stream):
+        async for _ in stream:
+            if not failed:
+                failed.append(True)
+                raise OSError("503")
+
+    return check
+
+
+@pytest.mark.parametrize("other", [lambda: bulk_insert, lambda: archive, failing_once])
+async def test_another_agent_of_the_topic_does_not_keep_timers_from_firing(tmp_path, other):
+    app = reminder_app(retry_backoff_ms=1)
+    app.agent(app.topic("orders", key_type=str, value_type=bool))(other())
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed_backlog(driver)
+        await driver.settle()
+        assert reminded(driver) == ALL
+
+
 async def test_stored_timers_fire_between_records_however_many_scans_they_take(
     tmp_path, monkeypatch
 ):
@@ -168,8 +200,79 @@ async def test_a_callback_that_fails_between_records_is_skipped_with_its_sends(t
         assert reminded(driver) == [order for order in ALL if order != "o20"]
 
 
-async def test_a_slow_agent_does_not_limit_another_to_one_timer_per_call(tmp_path):
+async def test_each_skipped_callback_is_committed_before_the_next_one_can_fail(tmp_path):
+    commits = []
+
+    async def fail(order):
+        commits.append(runtime_of(app).inbox.commits)
+        raise ValueError(order)
+
+    app = reminder_app(
+        lambda order: fail(order) if order in ALL[:4] else asyncio.sleep(0), on_error="skip"
+    )
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed_backlog(driver)
+        await driver.settle()
+        assert reminded(driver) == ALL[4:]
+    assert len(commits) == len(set(commits)) == 4
+
+
+@pytest.mark.parametrize("order", ["o0", ALL[-1]], ids=["between records", "at a commit"])
+async def test_a_callback_that_awaits_a_cancelled_future_has_failed(tmp_path, order):
+    async def await_cancelled(due):
+        future = asyncio.get_running_loop().create_future()
+        future.cancel()
+        if due == order:
+            await future
+
+    app = reminder_app(await_cancelled, on_error="skip")
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed_backlog(driver, kinds=[False])
+        await driver.finish()
+        assert reminded(driver) == [each for each in ALL if each != order]
+
+
+async def test_a_window_that_two_agents_use_closes_before_the_window_it_feeds(tmp_path):
+    app, closed = onceflow.App("shop", topic_partitions=1), []
+    orders = app.topic("orders", key_type=str, value_type=int)
+
+    def roll_up(key, count):
+        coarse[key[0]] += count
+
+    fine = app.Table("fine", default=int, on_window_close=roll_up).tumbling(5, grace=0)
+    coarse = app.Table("coarse", default=int, on_window_close=lambda _, n: closed.append(n))
+    coarse = coarse.tumbling(20, grace=0)
+
+    @app.agent(orders)
+    async def count(stream):
+        async for event in stream.events():
+            fine[event.key] += 1
+
+    @app.agent(orders)
+    async def read(stream):
+        async for event in stream.events():
+            fine[event.key].current()
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for number in range(12):
+            await driver.feed("orders", 1, key="ann", timestamp=START_S + 5 * number)
+            if number == 2:
+                await driver.settle()
+        await driver.finish()
+    assert closed == [4, 4, 4]
+
+
+@pytest.mark.parametrize("has_second_reader", [False, True])
+async def test_a_slow_agent_does_not_limit_another_to_one_timer_per_call(
+    tmp_path, has_second_reader
+):
     app, calls = reminder_app(), []
+    if has_second_reader:
+
+        @app.agent(app.topic("orders", key_type=str, value_type=bool))
+        async def ignore(stream):
+            async for _ in stream:
+                pass
 
     @app.agent(app.topic("clicks", value_type=int))
     async def call(stream):

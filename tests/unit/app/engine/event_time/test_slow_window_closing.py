@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from types import SimpleNamespace
 
 import pytest
 
@@ -62,9 +63,11 @@ async def test_windows_are_told_oldest_first_over_as_many_epochs_as_it_takes(no_
     assert not counts.table.is_dirty()
 
 
-@pytest.mark.parametrize(("changed", "closed"), [(1, 2), (5, 5), (20, 10)])
-async def test_an_epoch_closes_for_longer_if_it_has_made_as_many_windows(
-    changed, closed, monkeypatch, tmp_path
+@pytest.mark.parametrize(
+    ("changed", "waiting", "closed"), [(1, 1, 2), (5, 1, 5), (20, 1, 10), (1, 0, 10)]
+)
+async def test_an_epoch_closes_for_longer_if_it_has_made_as_many_windows_or_no_record_waits(
+    changed, waiting, closed, monkeypatch, tmp_path
 ):
     now_s = [100.0]
     monkeypatch.setattr("onceflow.engine.event_time.callbacks.time.monotonic", lambda: now_s[0])
@@ -83,6 +86,8 @@ async def test_an_epoch_closes_for_longer_if_it_has_made_as_many_windows(
     for key in range(changed):
         with driver.record(timestamp=1_000):
             counts[str(key)] += 1
+    reader = SimpleNamespace(batch=None, batches=["records"] * waiting)
+    monkeypatch.setattr(counts.table.gate, "cursors", [reader])
     await driver.commit()
     assert 30 + changed - len(list(counts.table.parts[0].items())) == closed
 
