@@ -114,8 +114,12 @@ def parsed(service: dict):
 
 
 def pins(path: Path) -> dict[str, str]:
-    """Requirements of a lock by name, each with its version and hashes."""
-    parts = re.split(r"^(?=\w)", path.read_text("utf-8"), flags=re.MULTILINE)
+    """Requirements of a lock by name, each with its version and hashes.
+
+    Environment markers are left out: development may need a package on more platforms.
+    """
+    text = re.sub(r" ; .*(?= \\$)", "", path.read_text("utf-8"), flags=re.MULTILINE)
+    parts = re.split(r"^(?=\w)", text, flags=re.MULTILINE)
     return {part.partition("==")[0]: part for part in parts if part}
 
 
