@@ -247,7 +247,9 @@ class EpochDriver:
         while not inbox.stopped.is_set():
             now_s = time.monotonic()
             is_behind, early_s = self._is_behind(), self.pace.early_at_s - now_s
-            due_s = self.pace.due_s(self.closed_s, self.opened_s, is_behind=is_behind)
+            # Longer epochs would let a backlog of records starve the windows that are due.
+            may_grow = is_behind and not self.work.has_due_work()
+            due_s = self.pace.due_s(self.closed_s, self.opened_s, is_behind=may_grow)
             wait_s = 0.0 if self._has_only_due_work() else due_s - now_s
             if wait_s > 0 and not is_behind and early_s > 0:
                 await asyncio.sleep(min(wait_s, early_s))

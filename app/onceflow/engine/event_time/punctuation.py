@@ -43,9 +43,9 @@ from onceflow.observe import catalogue
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import Context
     from onceflow.engine.event_time.task_clocks import TaskClocks
+    from onceflow.engine.records.failures import Failures
     from onceflow.engine.records.gate import Cursor, Gate
     from onceflow.engine.records.graph import Graph
-    from onceflow.engine.records.inbox import Inbox
     from onceflow.engine.records.reader import Batch
     from onceflow.engine.stores.table_partition import TablePartition
     from onceflow.engine.stores.task import Task
@@ -126,7 +126,7 @@ class Punctuator:
 
     context: Context
     gate: Gate
-    inbox: Inbox
+    failures: Failures
     graph: Graph
     clocks: TaskClocks
     cursors: Callable[[Partition], list[Cursor]]
@@ -299,10 +299,11 @@ class Punctuator:
         out: if it read on, it might meet another failure each time and never commit.
         """
         if self.given_up.has_new:
-            self._fail(StaleAttempt("It failed, and is skipped."))
+            self._awaits_end = True
+            self.failures.inbox.post(ev.RecordFailed(self.gate.stamp))
         elif self.given_up.has_left_out and not self._awaits_end:
             self._awaits_end = True
-            self.inbox.post(ev.CommitDue(ev.CommitReason.ISOLATION))
+            self.failures.inbox.post(ev.CommitDue(ev.CommitReason.ISOLATION))
         return self._awaits_end
 
     def _fail(self, error: BaseException) -> None:
@@ -310,9 +311,9 @@ class Punctuator:
         fail_attempt(self.gate, StaleAttempt(f"A callback did not finish. {error}"))
         self._awaits_end = True
         if isinstance(error, ProcessingError):
-            self.context.fail(error)
-        elif self.gate.rejected is not None:
-            self.inbox.refused(self.gate.rejected)
+            self.failures.seal_failed(error)  # It is retried as at the end of an epoch.
+        if self.gate.rejected is not None:
+            self.failures.inbox.refused(self.gate.rejected)
 
     def _resume(self, schedule: _Schedule) -> None:
         """Let records be processed again, by the watermarks that the callbacks have run at."""

@@ -118,7 +118,7 @@ class Parts(Context):
             self, self.graph, self.clients, self.stores, self.replicas, self.inflow.progress
         )
         self.punctuator = Punctuator(
-            self, self.gate, self.inbox, self.graph, self.tasks.clocks, self.inflow.cursors
+            self, self.gate, self.failures, self.graph, self.tasks.clocks, self.inflow.cursors
         )
         self.membership = Membership(
             self, self.clients, self.inbox, self.inflow, self.failures, self.tasks

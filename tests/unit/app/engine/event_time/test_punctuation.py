@@ -185,7 +185,21 @@ async def fail_for_o20(order):
         raise ValueError(order)
 
 
-async def test_a_callback_that_fails_between_records_stops_the_worker(tmp_path):
+async def test_a_callback_that_fails_between_records_is_retried(tmp_path):
+    attempts = []
+
+    async def fail_twice(order):
+        attempts.append(order)
+        if attempts.count(order) <= 2:
+            await fail_for_o20(order)
+
+    async with TopologyDriver(reminder_app(fail_twice), tmp_path) as driver:
+        await feed_backlog(driver)
+        await driver.settle()
+        assert reminded(driver) == ALL
+
+
+async def test_a_callback_that_keeps_failing_between_records_stops_the_worker(tmp_path):
     async with TopologyDriver(reminder_app(fail_for_o20), tmp_path) as driver:
         await feed_backlog(driver)
         with pytest.raises(WorkerFailed, match="on_due of table unpaid failed for 'o20'"):
