@@ -164,8 +164,8 @@ def test_an_application_moves_to_onceflow_with_its_state_and_back(program):
     assert "cleanup.policy=compact" in ours.log()
     leave_an_aborted_transaction(program)
     told = hand_back(program)
-    assert "plain-changelog[0]: 1 records added" in told
-    assert "members-changelog[0]: 1 records added" in told
+    assert "plain-changelog[0]: 1 record added" in told
+    assert "members-changelog[0]: 1 record added" in told
     step(program, model, expected, "kafka")
 
 
@@ -208,7 +208,7 @@ def test_a_changelog_with_another_partition_count_is_refused(program):
     make_topics(program.bootstrap, {f"{program.app_id}-plain-changelog": 3})
     worker = program.start("w")
     assert worker.wait() != 0
-    assert "Table plain has 3 partitions, and the topics" in worker.log(), worker.tail()
+    assert "Table plain has 3 partitions, but the topics" in worker.log(), worker.tail()
 
 
 def test_a_compacted_log_of_set_operations_is_refused(program):
@@ -216,4 +216,4 @@ def test_a_compacted_log_of_set_operations_is_refused(program):
     make_topics(program.bootstrap, {f"{program.app_id}-members-changelog": 2}, **config)
     worker = program.start("w")
     assert worker.wait() == 2, worker.tail()
-    assert "is compacted, but it is a log of operations" in worker.log(), worker.tail()
+    assert "is compacted, but a set table needs every" in worker.log(), worker.tail()

@@ -53,7 +53,7 @@ class Counted(WorkedApp):
         self.make_again(topic, 2)
         self.send_all(2)
         code, said = self.work()
-        assert (code, "was deleted and made again" in said) == (4, True), said
+        assert (code, "was deleted and recreated" in said) == (4, True), said
 
     def advised(self, *words):
         """Do what a worker has advised, once the group has forgotten it."""
@@ -90,7 +90,7 @@ def test_rows_follow_their_keys_when_topics_and_changelogs_got_partitions(counte
 def test_a_topic_that_was_made_again_is_no_topic_to_go_on_with(counted):
     counted.refuse(counted.source)
     code, _, said = counted.run("reset", "APP", "--keep-tables", "--to", "kept")
-    assert (code, "Say it with --offset" in said) == (2, True), said
+    assert (code, "Specify the start with --offset" in said) == (2, True), said
     places = [word for number in (0, 1) for word in ("--offset", f"{counted.source}:{number}=0")]
     counted.advised("reset", "APP", "--keep-tables", "--to", "kept", *places)
     assert counted.work()[0] == 0, counted.program.tails()

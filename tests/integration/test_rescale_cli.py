@@ -188,7 +188,7 @@ def test_producers_go_on_and_the_move_is_interrupted_anywhere(shop, monkeypatch)
     assert shop.work("a", "b") == shop.expected()
     shop.sent = everything
     code, _, err = shop.run("rescale", "APP", f"{shop.source}=6", "--execute")
-    assert (code, "producers may use the old number" in err) == (4, True)
+    assert (code, "producers may use the old partition count" in err) == (4, True)
 
     # What a producer sends to old partitions later than that does not hold the rescale up.
     now_ms = wall_ms()

@@ -88,13 +88,13 @@ def test_joins_and_timers_move_when_nothing_can_come_of_what_waits(joining):
     joining.send("orders", moved, 5, 0)
     joining.work()
     code, _, err = joining.rescale("--producers-stopped")
-    assert (code, "wait for a partner" in err, "grace= have passed" in err) == (4, True, True)
+    assert (code, "unmatched records" in err, "grace= have passed" in err) == (4, True, True)
 
     joining.send("views", moved, 2, 0)
     joining.work()
     code, _, err = joining.rescale()
-    assert (code, "both-alone would have records that wait" in err) == (4, True), err
-    assert "unpaid goes by the time of day" in err
+    assert (code, "both-alone would still hold unmatched records" in err) == (4, True), err
+    assert "unpaid has wall-clock timers" in err
     assert joining.unpaid() == [moved]
     code, _, err = joining.rescale("--producers-stopped")
     assert code == 0, err

@@ -153,7 +153,7 @@ def test_a_version_with_other_names_and_partitions_takes_over_and_goes_back(vers
     new = versions.start(
         f"{versions.place}-v2", ONCEFLOW_AFTER=versions.place, ONCEFLOW_RENAMED=renamed
     )
-    with pytest.raises(AssertionError, match=r"stands still.* or with --now"):
+    with pytest.raises(AssertionError, match=r"watermark is not advancing.* or with --now"):
         versions.change("--switch")
     versions.send(ODD, SWITCH)
     versions.change("--switch")

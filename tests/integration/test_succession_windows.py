@@ -115,7 +115,7 @@ def test_each_order_is_in_one_result_though_windows_and_patience_change(versions
     versions.send(0, SWITCH)
     new = versions.start(f"{versions.place}-v2", ONCEFLOW_AFTER=versions.place)
     environ = {"APP": f"{versions.place}-v2", "PLACE": versions.place}
-    with pytest.raises(AssertionError, match="Sessions of less_gap end sooner"):
+    with pytest.raises(AssertionError, match="session windows of less_gap close earlier"):
         versions.program.command("succession", "--switch", **environ)
     versions.program.command("succession", "--switch", "--accept", **environ)
     versions.send(SWITCH, END)

@@ -189,7 +189,7 @@ def test_what_is_not_committed_is_aborted_and_the_opposite_needs_force_and_stays
     shop.hold_lease(now_ms() + 60_000)
     code, _, err = shop.txn("resolve", "APP", f"9@{OWNER}", "abort")
     assert code == 1
-    assert "lives (process 4 on host)" in err
+    assert "still running (process 4 on host)" in err
     # Told a minute ago, and nobody let the time of the log go on since.
     shop.hold_lease(now_ms() - 60_000)
     code, _, err = shop.txn("resolve", "APP", f"9@{OWNER}", "commit")
@@ -220,12 +220,12 @@ def test_who_knows_nothing_says_so(hosted):
     shop = hosted
     code, _, err = shop.txn("show", f"3@{OWNER}", "--app", "APP")
     assert code == 1
-    assert "is not in the register, sinks or Kafka" in err
+    assert "not found in the coordinator's transaction log, in the sinks or in Kafka" in err
     code, _, err = shop.txn("show", "7-w", "--app", "APP")
     assert code == 2
     assert "EPOCH@INCARNATION" in err
     code, _, err = shop.txn("list")
     assert code == 2
-    assert "No group with a transaction register" in err
+    assert "No coordinator is configured" in err
     code, _, err = shop.txn("list", "--endpoints", "127.0.0.1:1", "--timeout", "0.5")
     assert code == 3

@@ -31,23 +31,30 @@ _SHOWN = 50
 def audit(
     app_path: AppPath,
     *,
-    last_ms: Annotated[int | None, span_option("--last", "Check the last")] = None,
+    last_ms: Annotated[
+        int | None,
+        span_option("--last", "Length of the most recent period to audit (10m by default)"),
+    ] = None,
     with_calls: CallsOption = False,
     metrics: Annotated[
         Path | None,
         typer.Option(
-            "--metrics", metavar="FILE", help="Write how it ended, for node_exporter's textfiles."
+            "--metrics",
+            metavar="FILE",
+            help="Write the result to this file, for the textfile collector of the Prometheus node "
+            "exporter.",
         ),
     ] = None,
     again: Annotated[tuple[int, int] | None, typer.Option("--again", hidden=True)] = None,
     broker: BrokerOption = None,
     output: OutputOption = "table",
 ) -> None:
-    """Check that the tables are what the records make of earlier ones.
+    """Recompute recent state from the input and report differences.
 
-    Takes the tables as they were 10 minutes ago, or --last, processes the records since then
-    again, and compares each row that changed. Workers need the setting keep_past, and go on
-    meanwhile. Exit code 1: rows differ.
+    Takes the tables as they were 10 minutes ago (or --last), reprocesses the input since then
+    locally, and compares each entry that changed with the stored state. It needs state history
+    (the setting keep_past). The workers keep running. Exit code 1 means that entries differ.
+    See app/docs/replay.md.
 
     Example: onceflow audit shop:app --last 1h --metrics /var/lib/node_exporter/shop.prom
     """
@@ -87,12 +94,14 @@ def _print(result: Audit) -> None:
     from onceflow.cli.records_shown import text_of
 
     span = f"{shown_moment(result.from_ms)} to {shown_moment(result.until_ms)}"
-    print_text(f"{span}: {sum(result.rows.values()):,} changed rows compared")
+    print_text(f"{span}: changed entries compared: {sum(result.rows.values()):,}")
     for each in result.differences[:_SHOWN]:
-        since = f" from {shown_moment(each.window.start_ms)}" if each.window else ""
+        since = f" in the window from {shown_moment(each.window.start_ms)}" if each.window else ""
         place = f"{each.table}[{each.partition}] {text_of(each.key)}{since}"
         stored, made = text_of(each.stored), text_of(each.replayed)
-        print_text(f"{place}: the table has {stored}, the records make {made}")
-    print_text(f"rows that differ: {len(result.differences):,}")
+        print_text(f"{place}: stored {stored}, recomputed {made}")
+    print_text(f"entries that differ: {len(result.differences):,}")
     if result.unsteady:
-        print_text(f"not compared, as they differ with each run: {', '.join(result.unsteady)}")
+        print_text(
+            f"not compared, because they are not deterministic: {', '.join(result.unsteady)}"
+        )

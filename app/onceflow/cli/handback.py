@@ -14,14 +14,18 @@ app = typer.Typer()
 
 @app.command()
 def handback(app_path: AppPath) -> None:
-    """Make the changelogs of a stopped application readable for stock Faust.
+    """Prepare the changelogs of a stopped application for a rollback to Faust.
 
-    To go back: stop all workers, run this command, change the broker URL
-    back, and start. Stock Faust continues at the committed offsets.
+    The command acts immediately; it has no dry run. It appends records to the changelog topics,
+    so that Faust restores only committed state from them.
+
+    To roll back, stop all workers, run this command, change the broker URL back, and start the
+    workers. Faust resumes at the committed offsets. See app/docs/migrating-from-faust.md.
 
     Example: onceflow handback shop:app
     """
     from onceflow.operate.handback import hand_back
 
     for partition, records in asyncio.run(hand_back(runtime_at(app_path).app)):
-        print_text(f"{partition.topic}[{partition.number}]: {records} records added")
+        noun = "record" if records == 1 else "records"
+        print_text(f"{partition.topic}[{partition.number}]: {records} {noun} added")

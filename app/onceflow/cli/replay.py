@@ -42,7 +42,11 @@ _SHOWN = 20
 """Differences that are shown of each topic or table."""
 
 CallsOption = Annotated[
-    bool, typer.Option("--with-calls", help="Let agents call services, as the application does.")
+    bool,
+    typer.Option(
+        "--with-calls",
+        help="Run even if agents may call external services. These calls are made again.",
+    ),
 ]
 
 
@@ -50,12 +54,20 @@ CallsOption = Annotated[
 class Wished:
     """Which part of the past is replayed, and how."""
 
-    at_ms: Annotated[int | None, moment_option("--at", "Begin at this moment")] = None
-    for_ms: Annotated[int | None, span_option("--for", "Go on for so long after --at")] = None
-    last_ms: Annotated[int | None, span_option("--last", "Replay the last")] = None
+    at_ms: Annotated[int | None, moment_option("--at", "Start the replay at this time")] = None
+    for_ms: Annotated[
+        int | None, span_option("--for", "Length of the period to replay from --at (1m by default)")
+    ] = None
+    last_ms: Annotated[
+        int | None, span_option("--last", "Length of the most recent period to replay")
+    ] = None
     key: Annotated[
         str | None,
-        typer.Option("--key", "-k", help="Only records, results and rows with this key."),
+        typer.Option(
+            "--key",
+            "-k",
+            help="Show only the input records, output and table entries for this key.",
+        ),
     ] = None
     with_calls: CallsOption = False
     again: Annotated[int | None, typer.Option("--again", hidden=True)] = None
@@ -68,7 +80,10 @@ class Wished:
             ConfigError: none, or two of them, are given.
         """
         if (self.at_ms is None) == (self.last_ms is None):
-            raise ConfigError("Say which part of the past: --at TIME --for 5m, or --last 1h.")
+            raise ConfigError(
+                "Specify the period to replay with either --at or --last, for example --at TIME "
+                "--for 5m, or --last 1h."
+            )
         if self.at_ms is not None:
             return self.at_ms, self.at_ms + (self.for_ms or _FOR_MS)
         return now_ms() - (self.last_ms or 0), now_ms()
@@ -82,25 +97,36 @@ def replay(
     *,
     save: Annotated[
         Path | None,
-        typer.Option("--save", metavar="FILE", help="Write all results into a file, to compare."),
+        typer.Option(
+            "--save", metavar="FILE", help="Save all results to this file, for a later --against."
+        ),
     ] = None,
     against: Annotated[
         Path | None,
         typer.Option(
-            "--against", metavar="FILE", help="Show what differs from a file of another version."
+            "--against",
+            metavar="FILE",
+            help="Replay the period in this --save file, and show how the results differ from the "
+            "saved results.",
         ),
     ] = None,
     expect: Annotated[
         list[str] | None,
-        typer.Option("--expect", metavar="NAME", help="A topic or table that may differ."),
+        typer.Option(
+            "--expect",
+            metavar="NAME",
+            help="Exclude this topic or table from the comparison. Repeatable.",
+        ),
     ] = None,
     broker: BrokerOption = None,
     output: OutputOption = "table",
 ) -> None:
-    """Run an application on records of its past, with the tables of then.
+    """Re-run past input locally against the state of that time.
 
-    Workers need the setting keep_past. Your code runs in this process, so that a debugger works,
-    and nothing outside of it changes. Exit code 1: records failed, or --against found differences.
+    Point-in-time replay needs state history (the setting keep_past). Your code runs in this
+    process, so you can use a debugger. Nothing is written to Kafka or to sinks, but any
+    external calls in your code are made again. Exit code 1 means that records failed, or that
+    --against found differences. See app/docs/replay.md.
 
     Example: onceflow replay shop:app --at 2026-12-22T14:02:00Z --for 5m --key ann
 
@@ -114,7 +140,10 @@ def replay(
     from onceflow.operate.saved_replay import Span, read_span
 
     if save and against:
-        raise ConfigError("--save writes a file, --against reads one: give one of them.")
+        raise ConfigError(
+            "--save cannot be combined with --against. Run with --save first, and then with "
+            "--against to compare."
+        )
     known = None if against is None else read_span(against)
     from_ms, until_ms = wished.span() if known is None else known[1:3]
     found = operated_app(app_path, broker)
@@ -122,7 +151,7 @@ def replay(
     past = read_past(found, wished.again if known is None else known.noted)
     if wished.last_ms is not None and from_ms < past.from_ms:
         from_ms = past.from_ms
-        say(f"the past is known since {shown_moment(from_ms)}; the replay begins there")
+        say(f"The state history begins at {shown_moment(from_ms)}, so the replay starts there.")
     until_ms -= (until_ms - from_ms) % 1000  # so that --for can name it
     is_whole = save is not None or against is not None
     wish = Wish(
@@ -132,7 +161,7 @@ def replay(
         raise typer.Exit(_show(found, past, wish, output))
     span = Span(found.conf.id, from_ms, until_ms, past.noted)
     if known is not None and known.app != span.app:
-        say(f"{against} is of {known.app}, and this application is {span.app}")
+        say(f"{against} was saved from {known.app}, but this application is {span.app}.")
     with tempfile.TemporaryDirectory(prefix="onceflow-replay-") as folder:
         made = save or Path(folder, "after.jsonl")
         _save(found, past, wish, span, made)
@@ -171,10 +200,13 @@ async def telling(replay: Replay, wish: Wish) -> AsyncIterator[tuple[int, list[R
     async for at_ms, results in replay.results():
         if time.monotonic() - told_s > _TELLING_S:
             told_s = time.monotonic()
-            say(f"replayed up to {shown_moment(at_ms)} of {shown_moment(wish.until_ms)}")
+            say(
+                f"Replayed up to {shown_moment(at_ms)}; the period ends at "
+                f"{shown_moment(wish.until_ms)}."
+            )
         yield at_ms, results
     if at_ms < wish.from_ms:
-        say("nothing was processed in that time")
+        say("No records were processed in that period.")
 
 
 def _save(found: Any, past: Past, wish: Wish, span: Span, path: Path) -> None:
@@ -204,7 +236,7 @@ def _note_unsteady(app_path: str, span: Span, made: Path, again: Path, with_call
     replayed_again(["replay", app_path, *moments, *calls, *notes, "--save", str(again)])
     unsteady = sorted({each.name for each in changes(made, again)})
     if unsteady:
-        say(f"differ with each run, and are left out of comparisons: {', '.join(unsteady)}")
+        say(f"Excluded from comparisons, because they are not deterministic: {', '.join(unsteady)}")
     begin_anew(made, span._replace(unsteady=tuple(unsteady)))
 
 
@@ -244,14 +276,17 @@ def _text_of(change: Change) -> str:
     if "error" in result:
         return f"{sign} {change.name}  {text_of(result['value'])} failed: {result['error']}"
     window = result.get("window")
-    since = f" from {shown_moment(window[0])}" if window else ""
+    since = f" in the window from {shown_moment(window[0])}" if window else ""
     return f"{sign} {change.name}  {text_of(result['key'])}{since}  {text_of(result['value'])}"
 
 
 def _summary(counts: Counter[str], known: Span) -> Iterator[str]:
     for name, count in counts.items():
-        yield f"{name}: {count} lines differ" + (f", {_SHOWN} are shown" if count > _SHOWN else "")
+        differ = "line differs" if count == 1 else "lines differ"
+        yield f"{name}: {count} {differ}" + (
+            f"; the first {_SHOWN} are shown" if count > _SHOWN else ""
+        )
     if not counts:
-        yield "equal"
+        yield "The results are equal."
     if known.unsteady:
-        yield f"not compared, as they differ with each run: {', '.join(known.unsteady)}"
+        yield f"not compared, because they are not deterministic: {', '.join(known.unsteady)}"

@@ -35,16 +35,16 @@ class Growing:
         typer.Option(
             "--settle",
             min=0,
-            help="Seconds until every producer knows the new partitions: a few times its "
-            "metadata.max.age.ms.",
+            help="Settling time in seconds: how long producers may need to learn the new partition "
+            "count. Use a few times their metadata.max.age.ms.",
         ),
     ] = 900.0
     producers_stopped: Annotated[
         bool,
         typer.Option(
             "--producers-stopped",
-            help="No producer of the input runs, or all were started again since it grew. Nothing "
-            "has to settle then.",
+            help="Confirm that all producers of the input are stopped, or were restarted after the "
+            "partitions were added. This skips the settling time.",
         ),
     ] = False
     record_keys: Annotated[
@@ -52,16 +52,18 @@ class Growing:
         typer.Option(
             "--record-key",
             metavar="TABLE=MODULE:FUNCTION",
-            help="How to get a record's key from that of its row, if they differ. TABLE=same: they "
-            "are the same, though there are too few rows to tell. Repeatable.",
+            help="A function that returns the record key for a key of this table, if the two "
+            "differ. TABLE=same confirms that they are equal when the table has too few entries to "
+            "verify it. Repeatable.",
         ),
     ] = None
     undo: Annotated[
         bool,
         typer.Option(
             "--undo",
-            help="Move the state back, so that workers go on with the partitions that it was in "
-            "before. Until the first of them has started. The topics keep their new partitions.",
+            help="Move the state back to the old partitions, and let workers process only those. "
+            "This is possible until a worker has started after the move. The topics keep their new "
+            "partitions.",
         ),
     ] = False
     endpoints: Endpoints = None
@@ -71,9 +73,9 @@ class Growing:
         """Return the options as ``operate.rescale`` takes them."""
         from onceflow.operate.rescale import Producers, RescaleWish, Way
 
-        what = "topic and its new number of partitions: TOPIC=COUNT, as in orders=32"
+        what = "topic and partition count (TOPIC=COUNT, for example orders=32)"
         name, count = parts_of(topic, r"(.+)=([0-9]+)", what)
-        what = "how to find a record's key: TABLE=MODULE:FUNCTION, or TABLE=same"
+        what = "value for --record-key (TABLE=MODULE:FUNCTION or TABLE=same)"
         keys: dict[str, str] = {}
         for each in self.record_keys or []:
             table, keys[table] = parts_of(each, r"([^=]+)=(.+)", what)
@@ -94,22 +96,30 @@ def rescale(
     app_path: AppPath,
     topic: Annotated[
         str,
-        typer.Argument(metavar="TOPIC=COUNT", help="The topic, and its partitions from now on."),
+        typer.Argument(
+            metavar="TOPIC=COUNT",
+            help="An input topic and its new partition count, which must be a multiple of the "
+            "current count.",
+        ),
     ],
     *,
     execute: ExecuteOption = False,
     broker: BrokerOption = None,
     output: OutputOption = "table",
 ) -> None:
-    """Give a stopped application more partitions, and move its state there.
+    """Increase the partition count and redistribute state.
 
-    Topics with the same number of partitions grow together. The first run adds
-    them: start the workers again, which go on with those that they had. Run it
-    once more when all producers know the new ones, and it moves the tables.
-    With --producers-stopped one run does both.
+    Stop all workers first. All topics with the same partition count grow together. Without
+    --execute, the command is a dry run.
 
-    While workers run, or something is unread or in doubt, it refuses with exit
-    code 4. If it is interrupted, run it again.
+    A rescale takes two runs. The first run adds the partitions. Then start the workers, which
+    process only the old partitions. When the settling time (--settle) has passed, stop the
+    workers and run the command again to move the state. With --producers-stopped, one run does
+    both steps.
+
+    The command changes nothing and exits with code 4 if workers are running, if unread records
+    would be separated from their state, or if a transaction is in doubt. If it is interrupted,
+    run it again. See app/docs/rescaling.md.
 
     Example: onceflow rescale shop:app orders=32 --execute
     """
@@ -131,22 +141,22 @@ def rescale(
     print_result(document_of(plan, moved), output, print_plan)
     if not execute:
         refuse_rescale(plan)
-        say("nothing was changed; add --execute to do it")
+        say("Dry run: nothing was changed. Add --execute to apply this plan.")
     elif growing.undo:
         say(
-            f"start the workers: they go on with {plan.before} partitions, and the others wait "
-            "until you run this again without --undo"
+            f"Now start the workers. They process only the old partitions (count: {plan.before}); "
+            "the new partitions wait until you run this command again without --undo."
         )
     elif plan.stage is Stage.SETTLING:
-        until = f"In {wish.settle_s:.0f} s"
+        until = f"After {wish.settle_s:.0f} s,"
         if growing.producers_stopped:
-            until = "When they have read everything,"
+            until = "When they have no lag,"
         say(
-            f"start the workers: they go on with {plan.before} partitions. {until} stop them, and "
-            "run this again"
+            f"Now start the workers. They process only the old partitions (count: {plan.before}). "
+            f"{until} stop them and run this command again to move the state."
         )
     else:
-        say("done: start the workers")
+        say("The rescale is complete. Now start the workers.")
 
 
 def named(text: str) -> Any:
@@ -156,7 +166,8 @@ def named(text: str) -> Any:
         return vars(import_module(module))[name]
     except (ImportError, KeyError, ValueError) as error:
         raise ConfigError(
-            f"There is no {text}: {error!r}. Nothing was changed. Name a function as module:name."
+            f"Cannot import {text}: {error!r}. Nothing was changed. Specify the function as "
+            "module:name."
         ) from error
 
 
@@ -184,8 +195,11 @@ def print_plan(document: Mapping[str, Any]) -> None:
     """Print a rescale that was done, or its plan."""
     print_table(document["topics"], title="topics that grow together")
     if document["stage"] == "settling":
-        say("the new partitions wait until all producers know them")
+        say("Workers do not read the new partitions until all producers know the new count.")
     elif document["is_executed"]:
-        say(f"{document['rows']:,} rows moved")
+        say(f"Table entries moved: {document['rows']:,}")
     else:
-        say(f"at most {document['rows']:,} rows move, in about {document['expected_s']} s")
+        say(
+            f"Table entries to move: at most {document['rows']:,}. Estimated time: "
+            f"{document['expected_s']} s."
+        )

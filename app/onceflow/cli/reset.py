@@ -39,9 +39,9 @@ _PLACES = "TOPIC:PARTITION=OFFSET"
 UNTOUCHED = (
     "output topics",
     "rows in sinks",
-    "rows on their way in outboxes, and the progress of outboxes",
-    "dead letters",
-    "the record of transactions",
+    "rows that are waiting in outboxes, and the progress rows of outbox sinks",
+    "the dead-letter queue",
+    "the coordinator's transaction log",
 )
 """What a reset does not change."""
 
@@ -54,8 +54,8 @@ class Begin:
         str,
         typer.Option(
             "--to",
-            help="Where to start reading input: earliest, latest, kept (the last position that is "
-            f"known), or a time: {MOMENTS}.",
+            help="Where to start reading the input: earliest, latest, kept (the last committed "
+            f"offsets, or the offset backup if they have expired), or a time: {MOMENTS}.",
         ),
     ] = "earliest"
     offsets: Annotated[
@@ -69,25 +69,25 @@ class Begin:
         typer.Option(
             "--at-end",
             metavar="TOPIC",
-            help="Read this topic from its end. Name every topic that the application both writes "
-            "and reads, because its records will be written again. Topics of group_by and "
-            "of joins are recognised by themselves. Repeatable.",
+            help="Start at the end of this topic. Specify every topic that the application both "
+            "writes and reads, because its records will be written again. The topics of group_by() "
+            "and joins are detected automatically. Repeatable.",
         ),
     ] = None
     keep_tables: Annotated[
         bool,
         typer.Option(
             "--keep-tables",
-            help="Set only the offsets and keep the tables, for an application that continues "
-            "instead of starting over. Needs --to kept, latest or a time.",
+            help="Set only the offsets and keep the state, so that the application resumes instead "
+            "of starting over. Requires --to kept, --to latest or a time.",
         ),
     ] = False
     sent_back_skipped: Annotated[
         bool,
         typer.Option(
             "--sent-back-skipped",
-            help="The agents skip the records that 'onceflow dlq replay' has sent back, which "
-            "would count twice: once where they failed, and once as copies.",
+            help="Confirm that the agents skip the copies that 'onceflow dlq replay' has written. "
+            "Otherwise each such record counts twice: as the original and as the copy.",
         ),
     ] = False
     endpoints: Endpoints = None
@@ -102,8 +102,9 @@ class Begin:
         tables = Tables.KEPT if self.keep_tables else Tables.EMPTIED
         if self.keep_tables and self.to == StartAt.EARLIEST:
             raise ConfigError(
-                "With --keep-tables all input would be counted again on top of the tables. Nothing "
-                "was changed. Say where the application was: --to kept, or a time."
+                "--keep-tables cannot be combined with --to earliest (the default), because all "
+                "input would be applied to the existing state a second time. Nothing was changed. "
+                "Specify where to resume with --to kept, --to latest or a time."
             )
         if self.to in (StartAt.EARLIEST, StartAt.LATEST, StartAt.KEPT):
             return ResetWish(StartAt(self.to), None, offsets, at_end, tables)
@@ -121,15 +122,15 @@ def reset(
     broker: BrokerOption = None,
     output: OutputOption = "table",
 ) -> None:
-    """Let a stopped application start over: empty its tables and set its committed offsets.
+    """Reset a stopped application: empty its tables and set its committed offsets.
 
-    Everything that it has written stays: output topics, rows in sinks, rows
-    that are still in outboxes, and dead letters. From the new start on, the
-    application writes its results again.
+    Without --execute, the command is a dry run. A reset does not remove earlier output: output
+    topics, rows in sinks and outboxes, and the dead-letter queue stay as they are. The
+    application reprocesses its input from the new offsets and writes those results again.
 
-    While workers run or a transaction is in doubt, the command refuses with
-    exit code 4. If it is interrupted, run it again: until then, workers refuse
-    to start.
+    The command changes nothing and exits with code 4 if workers are running or a transaction is
+    in doubt. If it is interrupted, run it again; workers cannot start until it has finished.
+    See app/docs/backfills.md.
 
     Example: onceflow reset shop:app --to earliest --execute
     """
@@ -153,12 +154,12 @@ def reset(
     emptied = do_reset(found, plan, say) if execute else None
     print_result(document_of(plan, emptied), output, partial(print_plan, is_each=is_each))
     if execute:
-        say("done: start the workers")
+        say("The reset is complete. Now start the workers.")
         return
     refuse(plan)
     if plan.is_unfinished:
-        say("an earlier reset was interrupted, and workers do not start before this is run:")
-    say("nothing was changed; add --execute to do it")
+        say("An earlier reset was interrupted. Workers cannot start until a reset has finished.")
+    say("Dry run: nothing was changed. Add --execute to apply this plan.")
 
 
 def stopped_app(app_path: str, broker: str | None, reach: Reach) -> tuple[Any, list[str]]:
@@ -179,7 +180,7 @@ def stopped_app(app_path: str, broker: str | None, reach: Reach) -> tuple[Any, l
 
 def read_place(text: str) -> tuple[Partition, int]:
     """Parse ``TOPIC:PARTITION=OFFSET``."""
-    what = f"offset of a partition: {_PLACES}, as in orders:0=1234"
+    what = f"partition offset ({_PLACES}, for example orders:0=1234)"
     topic, number, offset = parts_of(text, r"(.+):([0-9]+)=([0-9]+)", what)
     return Partition(topic, int(number)), int(offset)
 
@@ -217,40 +218,44 @@ def document_of(plan: ResetPlan, emptied: Mapping[str, int] | None) -> dict[str,
 def said_of_again(again: Again) -> Iterator[str]:
     """Yield a line for each topic and sink that gets results twice, with the remedy."""
     if again.topics:
-        yield f"sent again, beside what is there: the records of {', '.join(again.topics)}"
+        yield (
+            f"Results will be sent again to {', '.join(again.topics)}, in addition to the records "
+            "that are already there."
+        )
     if again.sink_labels:
         yield (
-            f"rows in {', '.join(again.sink_labels)} are written again: those with a key replace "
-            "what is there, others come twice"
+            f"The rows in {', '.join(again.sink_labels)} will be written again. Rows with a key "
+            "replace the existing rows; rows without a key are duplicated."
         )
     if again.read_twice:
         options = " ".join(f"--at-end {topic}" for topic in again.read_twice)
         yield (
-            f"the application itself writes {', '.join(again.read_twice)}, and would process what "
-            f"is there and what it sends again. If nobody else writes there, add {options}"
+            f"The application both writes and reads {', '.join(again.read_twice)}, so it would "
+            "process the existing records as well as those that it sends again. If no other "
+            f"producer writes there, add {options}"
         )
 
 
 def print_plan(document: Mapping[str, Any], *, is_each: bool = False) -> None:
     """Print a reset that was done, or its plan."""
     moves = document["offsets"]
-    print_text(f"{len(moves)} offsets are set, {len(document['tables'])} tables are emptied")
+    print_text(f"offsets to set: {len(moves)}, tables to empty: {len(document['tables'])}")
     if is_each or len(moves) <= PARTITIONS_SHOWN:
         print_table(
             {
                 "partition": f"{move['topic']}[{move['partition']}]",
                 "committed": move["from"],
-                "begins at": move["to"],
+                "new offset": move["to"],
             }
             for move in moves
         )
     else:
         print_table(_by_topic(moves))
-        say("--all shows each partition")
-    print_table(document["tables"], title="tables that are emptied")
+        say("Add --all to list every partition.")
+    print_table(document["tables"], title="tables to empty")
     for directory in document["directories"]:
-        print_text(f"local stores: {directory}")
-    print_text(f"left as they are: {', '.join(document['untouched'])}")
+        print_text(f"local state stores: {directory}")
+    print_text(f"not changed by a reset: {', '.join(document['untouched'])}")
 
 
 def _by_topic(moves: Sequence[Mapping[str, Any]]) -> Iterator[dict[str, object]]:
@@ -261,4 +266,9 @@ def _by_topic(moves: Sequence[Mapping[str, Any]]) -> Iterator[dict[str, object]]
         topics.setdefault(move["topic"], []).append(back)
     for topic, backs in topics.items():
         again, skipped = (sum([max(0, sign * back) for back in backs]) for sign in (1, -1))
-        yield {"topic": topic, "partitions": len(backs), "again": again, "left out": skipped}
+        yield {
+            "topic": topic,
+            "partitions": len(backs),
+            "offsets reprocessed": again,
+            "offsets skipped": skipped,
+        }

@@ -21,6 +21,15 @@ if TYPE_CHECKING:
 
 app = typer.Typer()
 
+_ROLES = {
+    "speaks": "active",
+    "follows": "shadow mode",
+    "finishes": "draining",
+    "ready": "about to become active",
+    "rests": "inactive",
+}
+"""The manual's term for each role."""
+
 
 @dataclass(frozen=True, slots=True)
 class Wish:
@@ -28,35 +37,39 @@ class Wish:
 
     switch: Annotated[
         bool,
-        typer.Option("--switch", help="Let the new version speak from an exact record on."),
+        typer.Option(
+            "--switch",
+            help="Cut over: make the new version active. Acts immediately; there is no dry run.",
+        ),
     ] = False
     back: Annotated[
         bool,
         typer.Option(
             "--back",
-            help="Let the version that rests follow the other one, and speak again. Its workers "
-            "have to run.",
+            help="Roll back: let the inactive version catch up, then make it active. Its workers "
+            "must be running. Acts immediately; there is no dry run.",
         ),
     ] = False
     now: Annotated[
         bool,
         typer.Option(
             "--now",
-            help="Do not wait until the windows of both versions end together. The first results "
-            "may count time that the old version has sent already.",
+            help="Do not wait until the window boundaries of both versions coincide. The first new "
+            "windows may then overlap a period that the old version has already emitted.",
         ),
     ] = False
     accept: Annotated[
         bool,
         typer.Option(
             "--accept",
-            help="Switch although the new version has given up records, has tables without a "
-            "counterpart, or ends sessions sooner.",
+            help="Cut over even if the new version has dead-letter records that were not replayed, "
+            "if each version has windowed tables or timers that the other lacks, or if session "
+            "windows close earlier in the new version.",
         ),
     ] = False
     bound_s: Annotated[
         float,
-        typer.Option("--wait", min=1, help="Seconds to wait until the new version is near."),
+        typer.Option("--wait", min=1, help="Seconds to wait for the other version to catch up."),
     ] = 600.0
 
 
@@ -69,19 +82,23 @@ def succession(
     broker: BrokerOption = None,
     output: OutputOption = "table",
 ) -> None:
-    """Show how far a new version follows the old one, or let it take over.
+    """Blue/green upgrade: show status, cut over or roll back.
 
-    Start the new version with 'onceflow worker MODULE:APP --after ID', where ID
-    is that of the old one. It builds its tables and is silent. With --switch
-    the old version stops behind a record, and the new one speaks from there on.
-    The old workers stay, and --back lets them take over again.
+    Start the new version with 'onceflow worker MODULE:APP --after ID', where ID is the
+    application id of the old version. The new version builds its state in shadow mode, in which
+    its output is discarded. Without --switch or --back, this command only shows the status.
 
-    If it is interrupted, run it again.
+    With --switch, the old version stops at a cutover offset in each input partition, and the
+    new version emits output from those offsets on. The old workers keep running, so that --back
+    can roll back to them.
+
+    --switch and --back act immediately; they have no dry run. If the command is interrupted,
+    run it again. See app/docs/blue-green.md.
 
     Example: onceflow succession shop:app --switch
     """
     if wish.switch and wish.back:
-        raise ConfigError("--switch and --back contradict each other. Nothing was changed.")
+        raise ConfigError("--switch cannot be combined with --back. Nothing was changed.")
     runtime = operated_app(app_path, broker).transport.runtime
     document = asyncio.run(_done(runtime, wish))
     print_result(document, output, print_progress)
@@ -96,7 +113,7 @@ async def _done(runtime: Runtime, wish: Wish) -> dict[str, Any]:
         own = found.speaker if found.speaker.name == runtime.app.conf.id else found.follower
         is_due = wish.back or (wish.switch and own.role.stage is not Stage.SPEAKS)
         if wish.switch and not is_due:
-            say(f"{own.name} speaks already")
+            say(f"{own.name} is already active.")
         if is_due:
             # What the old version gave up while it spoke, its tables have always lacked.
             letters = 0 if wish.back or wish.accept else await versions.letters()
@@ -106,7 +123,10 @@ async def _done(runtime: Runtime, wish: Wish) -> dict[str, Any]:
             if wish.back and found.follower.role.stage is Stage.RESTS:
                 await switch.follow()
             gap_s = await switch.run(is_now=wish.now)
-            say(f"{found.follower.name} speaks; for {gap_s:.1f} s nobody did")
+            say(
+                f"{found.follower.name} speaks; it is now the active version. Output was paused "
+                f"for {gap_s:.1f} s."
+            )
             found = await progress(versions)
         return document_of(found, gap_s)
 
@@ -144,15 +164,26 @@ def document_of(found: Progress, gap_s: float | None) -> dict[str, Any]:
 
 def print_progress(document: dict[str, Any]) -> None:
     """Print how far both versions are."""
-    print_table({"version": each["app"], "role": each["role"]} for each in document["versions"])
+    print_table(
+        {"version": each["app"], "role": each["role"], "meaning": _ROLES[each["role"]]}
+        for each in document["versions"]
+    )
     places = document["partitions"]
     behind = [each for each in places if each["behind"]]
     offsets = sum([each["behind"] for each in behind])
-    print_text(f"{len(places) - len(behind)} of {len(places)} partitions are as far as the old one")
+    print_text(
+        f"partitions caught up with the active version: {len(places) - len(behind)} of "
+        f"{len(places)}"
+    )
     if behind:
-        print_text(f"{len(behind)} are behind, by {offsets:,} offsets together")
+        print_text(f"partitions behind: {len(behind)}, total lag: {offsets:,}")
     for kind, names in (("old", document["only_old"]), ("new", document["only_new"])):
         if names:
-            print_text(f"windows and timers that only the {kind} version has: {', '.join(names)}")
+            print_text(
+                f"windowed tables and timers that only the {kind} version has: {', '.join(names)}"
+            )
     for name, twice_s in document["counted_twice_s"].items():
-        print_text(f"{name}: a window would count {twice_s:.0f} s that were sent already")
+        print_text(
+            f"{name}: the first window after a cutover would overlap {twice_s:.0f} s that the "
+            "active version has already emitted"
+        )

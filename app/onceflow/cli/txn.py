@@ -17,11 +17,12 @@ from onceflow.cli.target import AppPath, runtime_at
 from onceflow.cli.txn_reach import Reach
 
 app = typer.Typer(
-    help="Transactions with two-phase sinks. List those in doubt (prepared, but the outcome is not "
-    "known yet), show why, and end one by hand.",
+    help="Inspect and resolve in-doubt transactions of two-phase-commit sinks. A transaction is in "
+    "doubt if it is prepared in a sink and not yet committed or rolled back there. See "
+    "app/docs/in-doubt.md.",
     no_args_is_help=True,
-    epilog="Exit codes: 0 ok, 1 failure or refused, 2 usage or configuration, 3 Kafka, a sink or "
-    "the group is not reachable, 4 data at risk.",
+    epilog="Exit codes: 0 success, 1 failure or rejected request, 2 usage or configuration error, "
+    "3 Kafka, a sink or the coordinator is unavailable, 4 data at risk.",
 )
 
 AppOption = Annotated[
@@ -30,12 +31,16 @@ AppOption = Annotated[
         "--app",
         "-A",
         metavar="MODULE:APP",
-        help="The application, for example shop:app. With it, the command also asks its sinks and "
-        "Kafka, not only the register.",
+        help="The application, for example shop:app. With this option, the command queries the "
+        "application's sinks and Kafka as well as the coordinator.",
     ),
 ]
 Transaction = Annotated[
-    str, typer.Argument(metavar="ID", help="EPOCH@INCARNATION, from 'txn list'.")
+    str,
+    typer.Argument(
+        metavar="ID",
+        help="The transaction id (EPOCH@INCARNATION), as shown by 'onceflow txn list'.",
+    ),
 ]
 
 
@@ -46,14 +51,14 @@ def list_transactions(
     app_path: AppOption = None,
     *,
     ended: Annotated[
-        bool, typer.Option("--all", help="Also list the latest transactions that ended normally.")
+        bool, typer.Option("--all", help="Also list recent transactions that completed normally.")
     ] = False,
     output: OutputOption = "table",
 ) -> None:
-    """List unfinished transactions, the oldest first, then those with heuristic outcomes.
+    """List unfinished transactions, oldest first, followed by those with heuristic outcomes.
 
-    A heuristic outcome means that a sink and Kafka contradict each other, for
-    example because somebody ended a prepared transaction by hand.
+    A heuristic outcome means that a sink and Kafka contradict each other, for example because a
+    prepared transaction was committed or rolled back manually.
 
     Example: onceflow txn list --app shop:app
     """
@@ -66,8 +71,8 @@ def list_transactions(
     print_result(document, output, print_transactions)
     if document["alarms"]:
         say(
-            f"{document['alarms']} times somebody told the opposite of a recorded decision; the "
-            "recorded ones stand ('-o json' shows the last of them)"
+            f"Reports that contradicted a recorded decision: {document['alarms']}. The recorded "
+            "decisions remain in effect. '-o json' shows the most recent of these reports."
         )
 
 
@@ -79,10 +84,10 @@ def show(
     app_path: AppOption = None,
     output: OutputOption = "table",
 ) -> None:
-    """Show everything that the register has of one transaction. This changes nothing.
+    """Show the coordinator's record of one transaction. This changes nothing.
 
-    With --app, also show the evidence in the sinks and in Kafka. Exit code 1:
-    the transaction is found nowhere.
+    With --app, the command also shows the evidence in the sinks and in Kafka. Exit code 1 means
+    that the transaction was not found.
 
     Example: onceflow txn show 7@cGF5bWVudHM --app shop:app
     """
@@ -93,8 +98,12 @@ def show(
     document = reach.ask(found, lambda options: shown(options, found, branch))
     print_result(document, output, print_document)
     if not document["is_known"]:
-        more = "; add --app to search sinks and Kafka" if found is None else ", sinks or Kafka"
-        say(f"{transaction} is not in the register{more}")
+        more = (
+            ". Add --app to search the sinks and Kafka too."
+            if found is None
+            else ", in the sinks or in Kafka."
+        )
+        say(f"{transaction} was not found in the coordinator's transaction log{more}")
         raise typer.Exit(1)
 
 
@@ -110,20 +119,21 @@ def resolve(
         bool,
         typer.Option(
             "--force",
-            help="Do it even against the evidence. This can lose or double rows, and is "
-            "recorded for ever as a heuristic outcome.",
+            help="Apply the outcome even if it contradicts the evidence. This can lose or "
+            "duplicate rows, and is permanently recorded as a heuristic outcome.",
         ),
     ] = False,
     by: ByOption = "somebody",
     output: OutputOption = "table",
 ) -> None:
-    """Commit or abort a prepared transaction by hand, in every sink that still has it.
+    """Commit or abort a prepared transaction manually, in every sink that still has it.
 
-    Workers do this by themselves when they start, so you rarely need it.
+    The command acts immediately; it has no dry run. Workers resolve in-doubt transactions
+    automatically when they start, so you rarely need it.
 
-    The command first fences the worker of the transaction. Then it reads the
-    evidence: the markers of all partitions in Kafka, and the marker rows in
-    all sinks. It refuses an outcome that contradicts the evidence.
+    The command first fences the worker that began the transaction. It then reads the evidence:
+    the commit markers of all partitions in Kafka, and the marker rows in all sinks. It rejects
+    an outcome that contradicts the evidence. See app/docs/in-doubt.md.
 
     Example: onceflow txn resolve shop:app 7@cGF5bWVudHM commit
     """
@@ -139,10 +149,13 @@ def resolve(
 
 @app.command("end-forgotten")
 def end_forgotten(app_path: AppPath, output: OutputOption = "table") -> None:
-    """End transactions that Kafka has decided, and forgotten to end in some partitions.
+    """Complete hanging transactions that Kafka has decided but left open in some partitions.
 
-    Readers of committed records stand still there. Each transaction is ended
-    as Kafka decided it. This needs the right to read __transaction_state.
+    A hanging transaction blocks read_committed consumers. The command commits or aborts each
+    one as Kafka decided. It acts immediately; it has no dry run.
+
+    It needs the Read and Describe ACLs on __transaction_state, and the Describe ACL on
+    __consumer_offsets. See "Repair of hanging transactions" in app/docs/reference/kafka.md.
 
     Example: onceflow txn end-forgotten shop:app
     """
@@ -152,7 +165,7 @@ def end_forgotten(app_path: AppPath, output: OutputOption = "table") -> None:
     document = {f"{p.topic}-{p.number}": _ENDS[ended[p]] for p in sorted(ended)}
     print_result(document, output, print_document)
     if not ended:
-        say("Kafka has forgotten no transaction of this application.")
+        say("No hanging transactions were found for this application.")
 
 
 _ENDS = {True: "committed", False: "aborted"}

@@ -73,7 +73,7 @@ NOT_RECORDED = "not_recorded"
 
 def read_id(text: str) -> BranchId:
     """Parse ``EPOCH@INCARNATION``."""
-    what = "transaction: EPOCH@INCARNATION, as 'onceflow txn list' shows them"
+    what = "transaction id (EPOCH@INCARNATION, as shown by 'onceflow txn list')"
     number, incarnation = parts_of(text, "([0-9]+)@(.+)", what)
     return BranchId(Incarnation(incarnation), CommitEpoch(int(number)))
 
@@ -354,8 +354,9 @@ class Resolving:
         if not self.is_forced:
             refuse_contradiction(evidence, self.wish)
             raise OnceflowError(
-                f"This contradicts what was recorded: {against}. Nothing was done. With --force it "
-                "is done and recorded for ever."
+                f"The requested outcome, {self.wish.value}, contradicts the decision in the "
+                "coordinator's transaction log. Nothing was done. --force applies it anyway, and "
+                "records it permanently as a heuristic outcome. See app/docs/in-doubt.md."
             )
         finding = {TxnVerdict.COMMIT: register.Finding.FORCED_COMMIT}.get(
             self.wish, register.Finding.FORCED_ABORT
@@ -369,9 +370,10 @@ class Resolving:
         if not _KNOWN.issuperset(outcomes):
             refused = sorted({each.name.lower() for each in outcomes if each not in _KNOWN})
             raise OnceflowError(
-                f"The register refused the forced outcome: {', '.join(refused)}. Nothing was "
-                "done, because it would leave no trace. The register keeps a bounded number of "
-                "heuristic outcomes; 'onceflow txn list' shows them."
+                "The coordinator rejected the record of the forced outcome "
+                f"({', '.join(refused)}). Nothing was done, because a forced outcome must be "
+                "recorded first. The coordinator keeps a limited number of heuristic outcomes; "
+                "'onceflow txn list' shows them."
             )
         return True
 
@@ -393,7 +395,7 @@ class Resolving:
         try:
             outcomes = await teller.tell(changes)
         except Unreachable as error:
-            say(f"done, but the register does not have it: {error}")
+            say(f"The transaction was resolved, but the coordinator could not record that: {error}")
             return False
         return ChangeResult.CONTRADICTS not in outcomes
 
@@ -419,7 +421,7 @@ class _Teller:
             await self.tell([register.Observed()])
             workers = await self.record.workers(self.scope)
         except Unreachable as error:
-            say(f"the register does not answer; only sinks and Kafka are asked: {error}")
+            say(f"The coordinator is unavailable, so only the sinks and Kafka are checked: {error}")
             return
         # That clock also stands still while nobody hosts the group. So a lease is over as well if
         # it is too old by wall clock. If the clocks of machines differ, fencing keeps this safe.
@@ -427,9 +429,11 @@ class _Teller:
         for lease in (row.lease for row in workers.rows):
             if lease.incarnation == incarnation and lease.told_unix_ms > told_after_ms:
                 raise OnceflowError(
-                    f"The worker of this transaction lives (process {lease.pid} on {lease.host}) "
-                    "and ends it by itself as soon as its sinks answer. Nothing was done. Repair "
-                    "the sink; or stop the worker first, and wait until its lease has run out."
+                    f"The worker that began this transaction is still running (process {lease.pid} "
+                    f"on {lease.host}), and will resolve it as soon as its sinks respond. Nothing "
+                    "was done. Fix the sink, or stop the worker and wait "
+                    f"{COORDINATOR_LEASE_MS / 1000:g} s for its lease with the coordinator to "
+                    "expire."
                 )
 
     async def decision(self, branch: BranchId) -> Decision | None:

@@ -33,14 +33,15 @@ Endpoints = Annotated[
     str | None,
     typer.Option(
         "--endpoints",
-        help="Client addresses of the group with the transaction register of two-phase sinks: "
-        "host:port,host:port. Default: the setting coordinator, or else the group that the "
-        "application's workers host.",
+        help="Client addresses of the coordinator cluster, as host:port,host:port. Default: the "
+        "setting coordinator, or else the coordinator that runs next to the application's workers.",
     ),
 ]
 Wait = Annotated[
     float,
-    typer.Option("--timeout", min=0.1, help="Seconds to wait for Kafka, sinks and the group."),
+    typer.Option(
+        "--timeout", min=0.1, help="Seconds to wait for Kafka, the sinks and the coordinator."
+    ),
 ]
 
 
@@ -49,7 +50,9 @@ class Reach:
     """Options with which a command connects to the group that keeps the register."""
 
     endpoints: Endpoints = None
-    cluster: Annotated[str | None, typer.Option("--cluster", help="Name of that group.")] = None
+    cluster: Annotated[
+        str | None, typer.Option("--cluster", help="Name of the coordinator cluster.")
+    ] = None
     tls: TlsFolder = None
     token_file: TokenFile = None
     timeout_s: Wait = 30.0
@@ -73,17 +76,16 @@ class Reach:
             options = client_options(found, self.timeout_s)
             if options is None:
                 raise ConfigError(
-                    "No group with a transaction register is named. Nothing was done. Give "
-                    "--endpoints or the setting coordinator (ONCEFLOW_COORDINATOR), or name the "
-                    "application with --app."
+                    "No coordinator is configured. Nothing was done. Pass --endpoints, set "
+                    "coordinator (ONCEFLOW_COORDINATOR), or specify the application with --app."
                 )
             try:
                 return asyncio.run(asyncio.wait_for(question(options), self.timeout_s + _BEYOND_S))
             except TimeoutError:
                 raise Unreachable(
-                    f"Kafka, a sink or the group did not answer within {self.timeout_s:g} s. What "
-                    "was asked may be done in part; repeating it is safe. Check them, or raise "
-                    "--timeout."
+                    f"Kafka, a sink or the coordinator did not respond within {self.timeout_s:g} "
+                    "s. The command may have been applied in part; it is safe to run it again. "
+                    "Check that they are available, or increase --timeout."
                 ) from None
 
 

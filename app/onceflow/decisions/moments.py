@@ -105,8 +105,8 @@ def decode(value: bytes) -> Note:
     document = orjson.loads(zlib.decompress(value))
     if document["version"] != _VERSION:
         raise DataAtRisk(
-            "A later version of onceflow has noted this application's past. Nothing was changed. "
-            "Use that version, or a later one."
+            "This application's state history was written by a later version of onceflow. Nothing "
+            "was changed. Upgrade onceflow to that version or a newer one."
         )
     offsets = _offsets(document["offsets"])
     partitions, at_ms = [*offsets], document["at_ms"]

@@ -24,8 +24,9 @@ from onceflow.errors import ConfigError, invariant
 from onceflow.ids import Partition
 
 ANEW: Final = (
-    "let a new version take over, which brings the records to as many partitions as you like: "
-    "app.group_by(..., partitions=...), and 'onceflow worker MODULE:APP --after ID'"
+    "repartition the input to any partition count with app.group_by(..., partitions=...) in a new "
+    "version, and deploy that version as a blue/green upgrade ('onceflow worker MODULE:APP --after "
+    "ID')"
 )
 """The way where no rescale is possible."""
 
@@ -114,7 +115,8 @@ class Growth:
         before = self.copied.get(partition)
         invariant(
             not copied.is_cleaned or (before is not None and before.position >= before.end),
-            "INV-RESCALE-1: rows leave a partition only when all of them are in their new ones",
+            "INV-RESCALE-1: entries are deleted from their old partition only after all of them "
+            "are in their new partitions",
             partition=partition,
             before=before,
         )
@@ -178,16 +180,17 @@ def check_factor(topic: str, before: int, count: int, present: int) -> None:
     least = max(2, -(-present // before))
     ways = ", ".join(str(before * factor) for factor in range(least, least + 3))
     if count < present:
-        problem = "Kafka cannot take partitions away"
+        problem = "Kafka cannot remove partitions"
     else:
         problem = (
-            f"{count} is no multiple of that: the keys of one partition would mix with those of "
-            "others"
+            f"{count} is not a larger multiple of {before}, so the keys of different partitions "
+            "would be mixed"
         )
-    added = f", and {present} by now" if present > before else ""
+    noun = "partition" if before == 1 else "partitions"
+    added = f" in use ({present} in Kafka)" if present > before else ""
     raise ConfigError(
-        f"{topic} has {before} partitions{added}, and {problem}. Nothing was changed. Choose "
-        f"{ways} or another multiple; or {ANEW}."
+        f"{topic} has {before} {noun}{added}, and {problem}. Nothing was changed. Choose {ways} or "
+        f"another multiple. Alternatively, {ANEW}. See app/docs/rescaling.md."
     )
 
 

@@ -47,8 +47,10 @@ async def hand_back(app: Any) -> list[HandedBack]:
     group = await describe_group(runtime.clients.admin, app.conf.id)
     if group.members:
         raise ConfigError(
-            f"{len(group.members)} workers of {app.conf.id} are running. Nothing was changed, "
-            "because their next epoch would undo it. Stop all workers, then run it again."
+            f"Workers of {app.conf.id} are still running (members of the consumer group: "
+            f"{len(group.members)}). Nothing was changed, because their next transaction would "
+            "make the changelogs unreadable for Faust again. Stop all workers, and run the command "
+            "again."
         )
     done: list[HandedBack] = []
     sources = {source.changelog_topic_name: source for source in runtime.sources()}

@@ -20,8 +20,8 @@ from onceflow.operate.stored_rows import StateSource
 from onceflow.texts import moment
 
 _SINCE: Final = (
-    "Workers note it with keep_past=24h, from their next start on; then 'onceflow replay' can go "
-    "back to any moment since."
+    "Set keep_past (for example keep_past=24h) and restart the workers; the history is recorded "
+    "from then on. See app/docs/replay.md."
 )
 
 
@@ -49,9 +49,10 @@ class Past(NamedTuple):
         """Raise ConfigError if nothing leads back to a moment."""
         if moment_ms < max(self.noted_from_ms, self.kept_from_ms):
             raise ConfigError(
-                f"The application's past is known since {moment(self.from_ms / 1000)} UTC: before "
-                "that, nothing was noted, its program or topics were others, or Kafka has deleted "
-                "it. Nothing was changed. Name a later moment."
+                f"The application's state history begins at {moment(self.from_ms / 1000)} UTC. "
+                "Before that, no history was recorded, the code or the topics were different, or "
+                "Kafka has deleted the history. Nothing was changed. Specify a later time. See "
+                "app/docs/replay.md."
             )
 
 
@@ -67,7 +68,7 @@ def read_past(app: Any, noted: int | None = None) -> Past:
     changelogs = {str(source.changelog_topic_name) for source in runtime.sources()}
     found, configs = asyncio.run(_look(Admin(config), topic, changelogs))
     if topic not in found:
-        raise ConfigError(f"Nothing is noted of the past of {app.conf.id}. {_SINCE}")
+        raise ConfigError(f"{app.conf.id} has no state history. {_SINCE}")
     every, end = list[Note](), 0
     for runs, reading in read_to_end(config, Partition(topic, 0), until=noted):
         values = chain.from_iterable(run.values for run in runs)
@@ -75,7 +76,7 @@ def read_past(app: Any, noted: int | None = None) -> Past:
         end = reading.end
     notes = alike(every)
     if not notes:
-        raise ConfigError(f"Nothing is noted of the past of {app.conf.id} yet. {_SINCE}")
+        raise ConfigError(f"{app.conf.id} has no state history yet. {_SINCE}")
     lags_ms = [
         int(each.get(LAG, "0"))
         for each in configs.values()

@@ -43,8 +43,8 @@ class Recorded:
             self.close()
             topics = ", ".join(sorted({jump.partition.topic for jump in self._reader.jumps}))
             raise ConfigError(
-                f"Kafka has deleted records of {topics} that came after this moment, by its "
-                "retention. Nothing was done. Name a later moment."
+                f"The replay needs records of {topics} that Kafka has deleted because of their "
+                "retention limit. Nothing was done. Specify a later time."
             )
 
     def take(self, partition: Partition, until: int) -> list[Run]:
@@ -59,8 +59,9 @@ class Recorded:
                 heard_s = time.monotonic()
             if time.monotonic() - heard_s > LOG_SILENCE_S:
                 raise LogSilent(
-                    f"{partition.topic}[{partition.number}] gave nothing for {LOG_SILENCE_S:.0f} s "
-                    f"before {end}. Nothing was changed. Check that the brokers run."
+                    f"{partition.topic}[{partition.number}] returned no records for "
+                    f"{LOG_SILENCE_S:.0f} s, although offset {end} has not been reached. Nothing "
+                    "was changed. Check that the brokers are available."
                 )
         taken = before(waiting, until)
         self._waiting[partition] = [

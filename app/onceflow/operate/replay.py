@@ -111,8 +111,9 @@ class Replay:
         past.check(wish.from_ms)
         if (calling := calling_agents(app)) and not wish.with_calls:
             raise ConfigError(
-                f"Agents may call services: {calling}. They would be called again. Nothing was "
-                "done. If that does no harm, add --with-calls."
+                f"These agents may call external services: {calling}. A replay would repeat the "
+                "calls. Nothing was done. If that is harmless, add --with-calls. See "
+                "app/docs/replay.md."
             )
         runtime = runtime_of(app)
         self._app, self._wish, self._past = app, wish, past

@@ -148,21 +148,21 @@ def grown_together(
     """Return the topics that have to grow together."""
     if wish.way is Way.BACK and (last is None or last.stage in (Stage.SETTLING, Stage.DONE)):
         raise ConfigError(
-            "No rows have moved, so that there is nothing to undo. Nothing was changed. Partitions "
-            "that were added stay, as Kafka cannot take them away."
+            "No state has been moved, so there is nothing to undo. Nothing was changed. Any "
+            "partitions that were added remain, because Kafka cannot remove partitions."
         )
     if last is not None and last.stage is not Stage.DONE:
         at = last.topics.get(wish.topic)
         if at is None or at.count != wish.count:
             name, begun = next(iter(last.topics.items()))
             raise ConfigError(
-                f"The application is getting {begun.count} partitions. Nothing was changed. End "
-                f"that first: onceflow rescale MODULE:APP {name}={begun.count} --execute"
+                f"A rescale to {begun.count} partitions is in progress. Nothing was changed. "
+                f"Finish it first: onceflow rescale MODULE:APP {name}={begun.count} --execute"
             )
         if last.stage is Stage.RETURNING and wish.way is Way.FORTH:
             raise ConfigError(
-                "Rows are on their way back. Nothing was changed. End that first, with --undo "
-                "--execute; then the rescale can begin again."
+                "An earlier --undo has not finished moving the state back. Nothing was changed. "
+                "Finish it with --undo --execute, and then start the rescale again."
             )
         # Tables may have been added since.
         added = {
@@ -174,8 +174,8 @@ def grown_together(
     before = counts.get(wish.topic)
     if before is None:
         raise ConfigError(
-            f"The application does not read {wish.topic}. Nothing was changed. It reads and keeps "
-            f"{', '.join(sorted(counts)) or 'nothing yet'}."
+            f"The application does not read {wish.topic}. Nothing was changed. Its input and "
+            f"internal topics are: {', '.join(sorted(counts)) or 'none yet'}."
         )
     names = sorted(name for name, count in counts.items() if count == before)
     for name in [wish.topic, *names]:
@@ -212,18 +212,19 @@ def plan_rescale(app_id: str, wish: RescaleWish, facts: RescaleFacts) -> Rescale
         refusals += [*_never_begun(facts), *_of_tables(wish, facts, is_flowing=is_flowing)]
     if facts.taken:
         refusals.append(
-            f"the application also reads {', '.join(facts.taken)}, with {count} partitions already:"
-            " their tasks would become one. Choose another number"
+            f"the application already reads {', '.join(facts.taken)} with {count} partitions, so "
+            "two separate sets of tasks would be merged. Choose another partition count"
         )
     if not is_waiting:
         refusals += open_ends
     if facts.misplaced:  # this is also why rows and unread records seem to lie elsewhere
         refusals = [
             (
-                f"{facts.misplaced} is not where its key belongs, so that keys would leave their "
-                "state: a producer places them in another way than murmur2, as librdkafka does by "
-                "default (crc32; Python, Go, C#, Node), or chooses partitions by itself. So no "
-                f"rescale is possible: {ANEW}"
+                f"the record with key {facts.misplaced} is not in the partition that murmur2 "
+                "selects, so a rescale would separate keys from their state. A producer either "
+                "chooses partitions itself or uses another partitioner, as clients based on "
+                "librdkafka (Python, Go, C#, Node) do by default (crc32). A rescale is not "
+                f"possible. Instead, {ANEW}"
             )
         ]
     return RescalePlan(
@@ -250,8 +251,8 @@ def _never_begun(facts: RescaleFacts) -> Iterator[str]:
         if at is None or at.offset is None:
             yield (
                 f"{partition.topic}[{partition.number}] has no committed offset: start the "
-                "workers, and stop them when they run. An application that never ran needs no "
-                "rescale: make its topics with the partitions that they are to have"
+                "workers, and stop them once they are running. If the application has never run, "
+                "it needs no rescale: create its topics with the desired partition count"
             )
             return
 
@@ -271,8 +272,8 @@ def _held(facts: RescaleFacts) -> Iterator[str]:
             held.append(f"{partition.topic}[{partition.number}]")
     if held:
         yield (
-            f"{', '.join(held[:5])} was not handed over by its last worker, which was killed, or "
-            "stopped before its sinks had all rows: start the workers, and stop them in order"
+            f"the last owner did not release {', '.join(held[:5])}, because it was killed or "
+            "stopped before its sinks had all rows: start the workers, and stop them gracefully"
         )
 
 
@@ -292,17 +293,17 @@ def _of_tables(wish: RescaleWish, facts: RescaleFacts, *, is_flowing: bool) -> I
         elif placing is not None and not placing.forms:
             number, key = next(iter(placing.elsewhere.values()))
             yield (
-                f"{name} has a row in partition {number} that belongs elsewhere by its key "
-                f"({key.decode(errors='backslashreplace')}): its rows have other keys than the "
-                f"records. Say how to find the record's key: --record-key {name}=module:function, "
-                "which gets the key of the table. Or give the table a new name, so that it begins "
-                "empty"
+                f"{name} has an entry in partition {number} whose key "
+                f"({key.decode(errors='backslashreplace')}) maps to another partition, so its keys "
+                f"differ from the record keys. Pass --record-key {name}=module:function with a "
+                "function that returns the record key for a table key, or rename the table so that "
+                "it starts empty"
             )
         elif placing is not None and not placing.is_certain and name not in wish.record_keys:
             yield (
-                f"{name} has too few rows to see whether they have the keys of the records, and "
-                "whether producers place these by murmur2 (librdkafka: partitioner=murmur2_random)."
-                f" If both is so, say --record-key {name}=same; if rows have other keys, "
+                f"{name} has too few entries to verify that its keys are the record keys and that "
+                "producers partition with murmur2 (librdkafka: partitioner=murmur2_random). If "
+                f"both are true, pass --record-key {name}=same. If the table has other keys, pass "
                 f"--record-key {name}=module:function"
             )
     if is_flowing:
@@ -313,8 +314,8 @@ def _needs_stop(facts: RescaleFacts) -> Iterator[str]:
     reasons = [f"{each.table} {each.needs_stop}" for each in facts.tables if each.needs_stop]
     if reasons:
         yield (
-            f"{', and '.join(reasons)}: stop the producers, let the workers read everything, and "
-            "say --producers-stopped"
+            f"{', and '.join(reasons)}: stop the producers, wait until the workers have no lag, "
+            "and pass --producers-stopped"
         )
 
 
@@ -325,22 +326,22 @@ def _unsettled(wish: RescaleWish, facts: RescaleFacts) -> Iterator[str]:
         left_s = growth.since_ms / 1000 + wish.settle_s - facts.now_ms / 1000
         if left_s > 0 and wish.producers is Producers.GO_ON:
             yield (
-                f"producers may use the old number of partitions for another {left_s:.0f} s: let "
-                "the workers run meanwhile. If all producers were started again since, say "
-                "--producers-stopped"
+                f"producers may use the old partition count for another {left_s:.0f} s: let the "
+                "workers run until then. If all producers were restarted after the partitions were "
+                "added, pass --producers-stopped"
             )
     if facts.stray:
         yield (
-            f"an unread record would be in another partition than the state of its key: "
-            f"{facts.stray}. Start the workers until they have read what is there, and stop them. "
-            "If there is another one each time, a producer still uses the old number of partitions:"
-            " start that one again"
+            f"the unread record with key {facts.stray} would be separated from the state of its "
+            "key. Start the workers, let them process the waiting records, and stop them. If this "
+            "happens every time, a producer still uses the old partition count: restart that "
+            "producer"
         )
     waiting = [name for name, has_rows in facts.outboxes.items() if has_rows]
     if waiting:
         yield (
-            f"rows wait in {', '.join(waiting)}: start the workers until they are in their sinks, "
-            "and stop them"
+            f"outbox rows are waiting in {', '.join(waiting)}: start the workers, wait until the "
+            "rows are in their sinks, and stop the workers"
         )
 
 
@@ -358,8 +359,8 @@ def _plan_return(
     owners = {each.incarnation for each in markers if each is not None}
     if not is_interrupted(facts.state.committed) and not owners <= {*growth.owners}:
         refusals.append(
-            "a worker has started since the rows moved: what it did cannot be taken back. Go on "
-            f"with {count} partitions"
+            "a worker has started since the state was moved, and its work cannot be undone. "
+            f"Continue with {count} partitions"
         )
     if wish.producers is Producers.GO_ON:
         refusals += _needs_stop(facts)
@@ -367,8 +368,8 @@ def _plan_return(
     strange = sorted({each.topic for each in growth.copied} - known)
     if strange:
         refusals.append(
-            f"this program has no table behind {', '.join(strange)}, whose rows have moved: run it "
-            "with the program that had them then"
+            f"this version of the code has no table for {', '.join(strange)}, whose entries were "
+            "moved: run the command with the code that was used for the rescale"
         )
     return RescalePlan(
         app_id,
@@ -388,13 +389,14 @@ def _plan_return(
 def refuse_rescale(plan: RescalePlan) -> None:
     """Stop if there is a reason against the rescale."""
     if plan.refusals:
-        wanted = f"get {plan.count} partitions yet"
+        wanted = f"be rescaled to {plan.count} partitions"
         if plan.way is Way.BACK:
-            wanted = f"return to {plan.before} partitions"
+            wanted = f"return to a partition count of {plan.before}"
         is_possible = not any(ANEW in each for each in plan.refusals)
+        retry = " Fix this, and run the command again." if is_possible else ""
         raise DataAtRisk(
-            f"{plan.app_id} cannot {wanted}: {'; '.join(plan.refusals)}. Nothing was changed."
-            + " Run it again after that." * is_possible
+            f"{plan.app_id} cannot {wanted}: {'; '.join(plan.refusals)}. Nothing was "
+            f"changed.{retry} See app/docs/rescaling.md."
         )
 
 

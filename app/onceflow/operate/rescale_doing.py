@@ -390,7 +390,7 @@ class _Move:
             writer.write([*new_positions(guard.plan, lambda each: stays[each].marker), done])
         guard.check()
         for directory in self.facts.state.directories:
-            self.tell(f"removing the stores in {directory}")
+            self.tell(f"removing the state stores in {directory}")
             remove_stores(directory)
         guard.check()
         moves = guard.plan.moves
@@ -421,7 +421,7 @@ class _Move:
         for partition in sorted(self.growth.copied):
             if partition.topic in self.facts.between:
                 continue
-            self.tell(f"returning the rows of {partition.topic}[{partition.number}]")
+            self.tell(f"moving the entries of {partition.topic}[{partition.number}] back")
             at = self.growth.topics[partition.topic]
             others = new_partitions(partition.number, at.before, at.count)
             mover = self._mover(sources[partition.topic])
@@ -450,8 +450,8 @@ class _Move:
             found = offsets.read(self.plan.app_id, frozenset(known), Stability.LATEST, ADMIN_S_MAX)
         if found != known:
             raise DataAtRisk(
-                f"A worker of {self.plan.app_id} ran while its tables were read. Nothing moved. "
-                "Stop all workers, and run it again."
+                f"A worker of {self.plan.app_id} ran while the command was reading the tables. No "
+                "state was moved. Stop all workers, and run the command again."
             )
 
     def _as_reset(self) -> ResetPlan:

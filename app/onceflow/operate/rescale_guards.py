@@ -33,29 +33,42 @@ def passes_on_alone(runtime: Any, source: Any) -> bool:
 def needs_stop(runtime: Any, source: Any, settle_s: float) -> str:
     """Return why no record may wait while others are processed; empty if they may."""
     if passes_on_alone(runtime, source):
-        return "would have records that wait for a partner when its rows are to move"
+        return "would still hold unmatched records of an outer join when the state is moved"
     if not isinstance(source, StoredTable):
         expires_ms = source.spec.expires_ms
         expires_s = 0 if expires_ms is None else expires_ms / 1000
     elif source.followed:
-        return "follows a topic, whose changes would be missing while they wait"
+        return (
+            "is materialized from a topic, and would lack the updates that wait in the new "
+            "partitions"
+        )
     elif source.kind.clock is Clock.WALL:
-        return "goes by the time of day, so that timers fire although what cancels them waits"
+        return (
+            "has wall-clock timers, which could fire while the records that cancel them wait in "
+            "the new partitions"
+        )
     else:
         expires_s = source.expires
-    return "deletes windows before records come that wait" if 0 < expires_s < settle_s else ""
+    return (
+        "has windows that would expire while their records wait in the new partitions"
+        if 0 < expires_s < settle_s
+        else ""
+    )
 
 
 def cannot_move(runtime: Any, source: Any, rows: TableRows, before: int) -> str:
     """Return why the rows of a table cannot move; empty if they can. Blocks."""
     joined = {table.name for join in runtime.table_joins for table in (join.left, join.right)}
     if source.name in joined:
-        return f"belongs to a join of tables, whose questions and answers cannot move: {ANEW}"
+        return (
+            "is part of a table-table or foreign-key join, whose state cannot be moved. Instead, "
+            f"{ANEW}"
+        )
     if passes_on_alone(runtime, source) and _has_rows(runtime.clients.config, rows, before):
         return (
-            "has records of an outer join that wait for a partner, and these cannot move: stop the "
-            "producers, let the workers run until within= and grace= have passed for all of them, "
-            f"and say --producers-stopped. Or {ANEW}"
+            "holds unmatched records of an outer join, which cannot be moved: stop the producers, "
+            "let the workers run until within= and grace= have passed for all of these records, "
+            f"and pass --producers-stopped. Alternatively, {ANEW}"
         )
     return ""
 

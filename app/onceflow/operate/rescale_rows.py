@@ -98,7 +98,9 @@ def forms_of(
         return {form: known[form]}
     function = find(form)
     if not callable(function):
-        raise ConfigError(f"{form} is no function. Nothing was changed. Name it as module:name.")
+        raise ConfigError(
+            f"{form} is not a function. Nothing was changed. Specify a function as module:name."
+        )
     has_shown = known is not FORMS
 
     def keys_of(inner: Keys) -> Keys:

@@ -61,8 +61,8 @@ EMPTYING = "emptying tables"
 """End of the guard of a reset that does not keep the tables."""
 
 _WAIT = (
-    "wait for its timeout, 30 s by default. If it stays, Kafka has forgotten to end it, and "
-    "onceflow txn end-forgotten MODULE:APP does that"
+    "wait for the transaction to time out (30 s by default). If it stays open, it is a hanging "
+    "transaction: run 'onceflow txn end-forgotten MODULE:APP'"
 )
 
 
@@ -212,8 +212,8 @@ def plan_reset(app_id: str, wish: ResetWish, found: PresentState) -> ResetPlan:
     strange = sorted((wish.at_end - read) | {p.topic for p in wish.offsets} - read)
     if strange:
         raise ConfigError(
-            f"The application does not read {', '.join(strange)}. It reads "
-            f"{', '.join(sorted(read)) or 'nothing yet'}. Nothing was changed."
+            f"The application does not read {', '.join(strange)}. Nothing was changed. Its input "
+            f"topics are: {', '.join(sorted(read)) or 'none yet'}."
         )
     known = {p: at.offset for p, at in found.kept.items()}
     known |= {p: at.offset for p, at in found.committed.items() if at.offset is not None}
@@ -306,8 +306,9 @@ def _check_starts(
     missing = [name for each, name in names.items() if starts[each] is None]
     if missing:
         raise ConfigError(
-            f"Nothing tells where the application was in {', '.join(missing)}. Nothing was "
-            "changed. Say it with --offset, or give a time: --to 2026-01-31T15:00:00Z."
+            f"There is no committed offset or offset backup for {', '.join(missing)}. Nothing was "
+            "changed. Specify the start with --offset, or pass a time such as --to "
+            "2026-01-31T15:00:00Z."
         )
     for partition, name in names.items():
         if partition not in bounds:
@@ -315,8 +316,8 @@ def _check_starts(
         (low, high, _), offset = bounds[partition], starts[partition]
         if offset is not None and not low <= offset <= high:
             raise ConfigError(
-                f"{name} has the offsets {low} to {high}, and {offset} is none of them. Nothing "
-                "was changed."
+                f"Offset {offset} is out of range for {name}, which has the offsets {low} to "
+                f"{high}. Nothing was changed."
             )
 
 
@@ -360,31 +361,34 @@ def obstacles(app_id: str, found: PresentState) -> Iterable[str]:
     if found.members:
         who = ", ".join(f"{each.client_id}@{each.host}" for each in found.members)
         yield (
-            f"{len(found.members)} members are in the group {app_id} ({who}): stop all workers. "
-            "Those that were killed leave when their session ends, 10 s by default"
+            f"active members are in the group {app_id} ({who}): stop all workers. A killed worker "
+            "leaves the consumer group after its session timeout (10 s by default)"
         )
     if found.is_pending:
         yield (
-            "an open transaction holds committed offsets of the group, so that it is not known "
-            f"what is committed: {_WAIT}"
+            "an open transaction includes offsets of the consumer group, so the committed offsets "
+            f"are not known yet: {_WAIT}"
         )
     if found.open_on:
         names = ", ".join(f"{each.topic}[{each.number}]" for each in found.open_on)
         yield f"a transaction is open on {names}: {_WAIT}"
     if found.in_doubt:
         yield (
-            f"{len(found.in_doubt)} transactions with two-phase sinks are in doubt "
-            f"({', '.join(found.in_doubt[:5])}): start a worker, which finishes them, and stop it; "
-            "or see 'onceflow txn list --app' and 'onceflow txn resolve'"
+            f"transactions of two-phase-commit sinks are in doubt ({len(found.in_doubt)} in total, "
+            f"including {', '.join(found.in_doubt[:5])}): start a worker, which resolves them, and "
+            "stop it again, or use 'onceflow txn list --app' and 'onceflow txn resolve'"
         )
 
 
 def _refusals(wish: ResetWish, found: PresentState) -> Iterable[str]:
     guards = [each.metadata for each in found.committed.values()]
     if any(each.startswith(RESCALE_GUARD) for each in guards):
-        yield "its rows are on their way into new partitions: run 'onceflow rescale' to the end"
+        yield "a rescale has moved only part of the state: finish it with 'onceflow rescale'"
     if any(each.endswith(EMPTYING) for each in guards) and wish.tables is Tables.KEPT:
-        yield "an interrupted reset has emptied some tables: run it without --keep-tables"
+        yield (
+            "an interrupted reset has already emptied some tables: run the reset without "
+            "--keep-tables"
+        )
 
 
 def refuse_doubles(plan: ResetPlan, sent_back: Iterable[tuple[Partition, int]]) -> ResetPlan:
@@ -397,10 +401,11 @@ def refuse_doubles(plan: ResetPlan, sent_back: Iterable[tuple[Partition, int]]) 
     doubled = [at for partition, at in sent_back if at >= starts.get(partition, at + 1)]
     if not doubled:
         return plan
+    noun = "record" if len(doubled) == 1 else "records"
     reason = (
-        f"{len(doubled)} records that 'onceflow dlq replay' sent back would count twice, as the "
-        "application reads each of them again, and its copy: let the agents skip records with the "
-        "header onceflow-replay-of until all that is there now is processed, and add "
+        f"{len(doubled)} {noun} that 'onceflow dlq replay' resent would count twice, because the "
+        "application would read both the original and the copy: make the agents skip records with "
+        "the header onceflow-replay-of until all existing input is processed, and add "
         "--sent-back-skipped"
     )
     return replace(plan, refusals=[*plan.refusals, reason])
@@ -410,6 +415,7 @@ def refuse(plan: ResetPlan) -> None:
     """Stop if there is a reason against the reset."""
     if plan.refusals:
         raise DataAtRisk(
-            f"{plan.app_id} cannot be reset yet, because rows would be lost or doubled: "
-            f"{'; '.join(plan.refusals)}. Nothing was changed. Run it again after that."
+            f"{plan.app_id} cannot be reset yet, because data could be lost or duplicated: "
+            f"{'; '.join(plan.refusals)}. Nothing was changed. Fix this, and run the command "
+            "again. See app/docs/backfills.md."
         )

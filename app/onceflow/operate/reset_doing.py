@@ -175,16 +175,16 @@ def do_reset(app: Any, plan: ResetPlan, tell: Tell) -> dict[str, int]:
     config = runtime_of(app).clients.config
     for incarnation in plan.to_fence:
         # The guard will replace the markers that name these incarnations, so fence them first.
-        tell(f"fencing {incarnation}, which released nothing")
+        tell(f"fencing worker instance {incarnation}, which did not release its partitions")
         for each in transactional_ids(plan.app_id, incarnation):
             fence(config, each, FENCE_S_MAX)
-    tell("guarding the committed offsets, so that no worker can start")
+    tell("locking the committed offsets, so that no worker can start during the reset")
     guard = Guard(config, plan, f"{GUARD} ({uuid4()})")
     guard.put()
     emptied = _empty_changelogs(app, plan, guard, tell)
     guard.check()
     for directory in plan.directories:
-        tell(f"removing the stores in {directory}")
+        tell(f"removing the state stores in {directory}")
         remove_stores(directory)
     for directory in store_directories(app):
         (directory / FILE_NAME).unlink(missing_ok=True)
@@ -221,9 +221,10 @@ class Guard:
             found = offsets.read(self.plan.app_id, partitions, Stability.LATEST, ADMIN_S_MAX)
         if not all(each.metadata.startswith(self.text) for each in found.values()):
             raise DataAtRisk(
-                f"Another reset of {self.plan.app_id}, or a rescale, began after this one, which "
-                "goes no further. Let the other one end, then look with 'onceflow lag' where the "
-                "application begins. If no other one runs any more, run it again with --execute."
+                f"Another reset or rescale of {self.plan.app_id} started after this command, so "
+                "this command has stopped. Let the other command finish, and then check the "
+                "application's offsets with 'onceflow lag'. If the other command is no longer "
+                "running, run this command again with --execute."
             )
 
 

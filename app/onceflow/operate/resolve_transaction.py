@@ -149,9 +149,9 @@ async def _read_markers(runtime: Runtime) -> Mapping[Partition, CommittedOffset]
         return await runtime.clients.read_by_owner(partitions, time.monotonic() + _PENDING_S)
     except Pending as pending:
         raise Unreachable(
-            "Open transactions hold the offsets of the group back, so that it is not known what is "
-            "committed. Nothing was done. Transactions of dead workers end at their timeout, 30 s "
-            "by default: try again."
+            "Open transactions include offsets of the consumer group, so the committed offsets are "
+            "not known yet. Nothing was done. The transaction of a crashed worker times out after "
+            "30 s by default; try again then."
         ) from pending
 
 
@@ -160,15 +160,16 @@ def refuse_contradiction(evidence: Evidence, wanted: TxnVerdict) -> None:
     if wanted is evidence.verdict:
         return
     because = "; ".join(evidence.proofs) or (
-        "no marker of any partition and no marker row names it, "
+        "no commit marker and no marker row shows the transaction as committed, "
         + (
-            "but Kafka has deleted some of the markers"
+            "but Kafka has deleted some of the commit markers"
             if evidence.verdict is TxnVerdict.UNDECIDED
             else "and its worker was fenced before they were read"
         )
     )
     raise OnceflowError(
         f"The evidence says {evidence.verdict.value}, not {wanted.value}: {because}. Nothing was "
-        "done. Doing it all the same would lose or double rows; with --force it is done and "
-        "recorded for ever."
+        "done. An outcome that contradicts the evidence can lose or duplicate rows. --force "
+        "applies it anyway, and records it permanently as a heuristic outcome. See "
+        "app/docs/in-doubt.md."
     )

@@ -73,7 +73,8 @@ def read_span(path: Path) -> Span:
         return Span(**found | {"unsteady": tuple(found["unsteady"])})
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise ConfigError(
-            f"{path} is no file of 'onceflow replay --save': {error}. Nothing was done."
+            f"Cannot read {path} as a file written by 'onceflow replay --save': {error}. Nothing "
+            "was done."
         ) from error
 
 

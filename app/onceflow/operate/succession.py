@@ -274,8 +274,10 @@ async def versions_of(runtime: Runtime) -> Versions:
     role = role_in(notes)
     if role is ALONE:
         raise ConfigError(
-            f"{own} is no new version of another application, and none follows it. Nothing was "
-            "changed. Start workers of the new version with --after ID, and name that version here."
+            f"{own} is not part of a blue/green upgrade: it does not replace another application, "
+            "and there is no new version that replaces it. Nothing was changed. Start the workers "
+            "of the new version with --after ID, and run this command for that version. See "
+            "app/docs/blue-green.md."
         )
     speaks = role.stage in {Stage.SPEAKS, Stage.FINISHES}
     speaker, follower = (own, role.other) if speaks else (role.other, own)
@@ -362,18 +364,20 @@ class Switch:
                 return
             if stillness.lasts(found.speaker) and waits:
                 raise OnceflowError(
-                    f"{_why(found, waits)}. But no newer record comes, so that its event time "
-                    f"stands still. Nothing was changed: {speaker.name} speaks as before. Run this "
-                    "again when records come, or with --now."
+                    f"Cannot cut over: {_why(found, waits)}. The watermark is not advancing, "
+                    f"because no newer records are arriving. Nothing was changed: {speaker.name} "
+                    "is still active (it speaks as before). Run the command again when records "
+                    "arrive, or with --now."
                 )
             if time.monotonic() > deadline_s:
                 raise OnceflowError(
-                    f"{follower.name} did not come near enough within {self._bound_s:.0f} s: "
-                    f"{_why(found, waits)}. Nothing was changed: {speaker.name} speaks as before."
+                    f"{follower.name} was not ready for the cutover within {self._bound_s:.0f} s: "
+                    f"{_why(found, waits)}. Nothing was changed: {speaker.name} is still active "
+                    "(it speaks as before). Run the command again, or increase --wait."
                 )
             if time.monotonic() - said_s > _SAY_S:
                 said_s = time.monotonic()
-                self._say(f"waiting: {_why(found, waits)}")
+                self._say(f"Waiting: {_why(found, waits)}")
                 await self._give(speaker, follower, (Stage.SPEAKS, Stage.FOLLOWS))
             await asyncio.sleep(_PAUSE_S)
 
@@ -405,8 +409,9 @@ class Switch:
             elif time.monotonic() - began_s > SWITCH_S_MAX:
                 await self._give(speaker, follower, (Stage.SPEAKS, Stage.FOLLOWS))
                 raise OnceflowError(
-                    f"The switch was taken back after {SWITCH_S_MAX:.0f} s: {speaker.name} speaks "
-                    f"as before. {self._stuck(speaker, follower)} Look at its log, then try again."
+                    f"The cutover was cancelled after {SWITCH_S_MAX:.0f} s, and {speaker.name} is "
+                    f"active again (it speaks as before). {self._stuck(speaker, follower)} Check "
+                    "the logs of that version's workers, and try again."
                 )
             else:
                 await asyncio.sleep(_PAUSE_S)
@@ -427,8 +432,8 @@ class Switch:
         for version in (speaker, follower):
             if version.waits_for:
                 names = ", ".join(version.waits_for)
-                return f"{version.name} has workers that did not end what they had begun: {names}."
-        return f"{follower.name} did not read all that {speaker.name} had."
+                return f"These workers of {version.name} did not finish draining: {names}."
+        return f"{follower.name} did not reach the offsets of {speaker.name}."
 
 
 class _Stillness:
@@ -449,13 +454,14 @@ class _Stillness:
 def _why(found: Progress, waits: Collection[str]) -> str:
     if waits:
         return (
-            f"windows of {', '.join(sorted(waits))} would count time that {found.speaker.name} has "
-            "sent already, until its next ones end together with theirs (--now does not wait)"
+            f"windows of {', '.join(sorted(waits))} would overlap a period that "
+            f"{found.speaker.name} has already emitted, until the window boundaries of both "
+            "versions coincide (--now accepts the overlap)"
         )
     behind = sum([max(0, each.speaker - each.follower) for each in found.places])
     if not behind:
-        return "workers have not looked yet"
-    return f"{found.follower.name} is {behind:,} offsets behind {found.speaker.name}"
+        return "the workers have not yet acknowledged the cutover request"
+    return f"{found.follower.name} is behind {found.speaker.name}, with a lag of {behind:,}"
 
 
 def accept(_: Progress) -> None:
@@ -475,20 +481,25 @@ def refuse(found: Progress, letters: int) -> None:
     if found.only_speaker and found.only_follower:
         former, new = ", ".join(found.only_speaker), ", ".join(found.only_follower)
         raise DataAtRisk(
-            f"Only {found.speaker.name} has windows or timers called {former}, and only "
-            f"{found.follower.name} such called {new}. If one is another under a new name, some of "
-            "its results would be missing, or come twice. Nothing was changed. Then start the "
-            "workers of the new version with --renamed NEW=OLD; otherwise add --accept."
+            f"Only {found.speaker.name} has the windowed tables or timers {former}, and only "
+            f"{found.follower.name} has {new}. If they were only renamed, some results would be "
+            "lost or duplicated. Nothing was changed. If you renamed them, restart the workers of "
+            "the new version with --renamed NEW=OLD; otherwise add --accept. See "
+            "app/docs/blue-green.md."
         )
     if found.cut_sessions:
         raise DataAtRisk(
-            f"Sessions of {', '.join(found.cut_sessions)} end sooner in {found.follower.name} than "
-            f"in {found.speaker.name}. Those that are over in the one and go on in the other would "
-            "be missing. Nothing was changed. Keep their gap and grace; or add --accept."
+            f"The session windows of {', '.join(found.cut_sessions)} close earlier in "
+            f"{found.follower.name} than in {found.speaker.name}. Sessions that are still open in "
+            f"{found.speaker.name} and already closed in {found.follower.name} would be lost. "
+            "Nothing was changed. Use the same gap and grace in both versions, or add --accept. "
+            "See app/docs/blue-green.md."
         )
     if letters:
+        noun = "record" if letters == 1 else "records"
         raise DataAtRisk(
-            f"{found.follower.name} has given up {letters:,} records while it followed, so that "
-            "its tables lack them. Nothing was changed. Look at them with 'onceflow dlq list', and "
-            "send them back; or add --accept."
+            f"{found.follower.name} has dead-lettered (given up on) {letters:,} {noun} in shadow "
+            "mode, so its state is incomplete. Nothing was changed. Inspect the dead-letter "
+            "records with 'onceflow dlq list', fix the cause, and send them back with 'onceflow "
+            "dlq replay', or add --accept. See app/docs/blue-green.md."
         )

@@ -32,18 +32,19 @@ def refuse_loud(parts: Parts, role: Role) -> None:
     ]
     if by_wall and role is not ALONE:
         raise ConfigError(
-            f"The timers {', '.join(by_wall)} go by the wall clock, so that both versions "
-            f"would fire some of them when {parts.app.conf.id} takes over from {role.other}, "
-            "or none. Nothing was consumed. Let them go by event time, or stop the old version "
-            "and start the new one without after=."
+            f"Wall-clock timers ({', '.join(by_wall)}) are not supported in a blue/green upgrade: "
+            f"when {parts.app.conf.id} replaces {role.other}, a timer could fire in both versions "
+            "or in neither. No records were processed. Use event-time timers, or stop the old "
+            "version and start the new one without after=. See app/docs/blue-green.md."
         )
     calling = calling_agents(parts.app)
     if calling and parts.settings.silent_calls is SilentCalls.REFUSE:
         raise ConfigError(
-            f"Agents may call services: {calling}. {parts.app.conf.id} "
-            "begins with the first records, and would call them again for all of the past. "
-            "Nothing was consumed. If that does no harm, add --with-calls; or let the agents "
-            "look at app.is_silent, and add it as well."
+            f"These agents may call external services: {calling}. {parts.app.conf.id} reprocesses "
+            "the input from the beginning, and would repeat the calls for every past record. No "
+            "records were processed. If that is harmless, add --with-calls (the setting "
+            "silent_calls='allow'). Otherwise, first make the agents skip the calls while "
+            "app.is_silent is true, and then add the option. See app/docs/blue-green.md."
         )
 
 
@@ -67,8 +68,9 @@ async def refuse_moved_keys(parts: Parts, other: str) -> None:
     first = await asyncio.to_thread(next_timestamps, parts.clients.config, starts, ADMIN_S_MAX)
     if moved := {at.topic for at, ms in first.items() if ms is not None and ms < growth.since_ms}:
         raise ConfigError(
-            f"{other} got more partitions, and {', '.join(sorted(moved))} has records from before "
-            f"that: {parts.app.conf.id} would find a part of a key's records in another partition, "
-            "and its tables would be wrong. Nothing was consumed. Let its agents read "
-            "app.group_by(topic, key, name=..., partitions=...), which brings each key together."
+            f"{other} was rescaled, and records from before the rescale remain in "
+            f"{', '.join(sorted(moved))}. {parts.app.conf.id} would find the records of one key in "
+            "two partitions, so its state would be wrong. No records were processed. Repartition "
+            "the input: let the agents read app.group_by(topic, key, name=..., partitions=...). "
+            "See app/docs/rescaling.md."
         )

@@ -56,11 +56,16 @@ _OFTEN_FOR_S: Final = 60.0
 """For so long after a change: a switch takes seconds."""
 
 _MEANING: Final = {
-    Stage.SPEAKS: "its results go to others and into sinks",
-    Stage.FINISHES: "it takes no more input, and ends what it has begun",
-    Stage.FOLLOWS: "it builds its state, and what it sends to others is dropped",
-    Stage.READY: "it has all that the other version had, and waits for its turn",
-    Stage.RESTS: "it reads nothing, and keeps its tables",
+    Stage.SPEAKS: "This version is active: its output goes to topics and sinks.",
+    Stage.FINISHES: (
+        "This version is draining for the cutover: it reads no more input, and finishes the "
+        "records in flight."
+    ),
+    Stage.FOLLOWS: (
+        "This version is in shadow mode: it builds its state, and its output is discarded."
+    ),
+    Stage.READY: "This version has reached the cutover offsets, and is about to become active.",
+    Stage.RESTS: "This version is inactive: it reads no input, and keeps its state for a rollback.",
 }
 
 
@@ -103,15 +108,18 @@ class SuccessionWatch:
         if role is ALONE and after:
             if positions.known_topics:
                 raise ConfigError(
-                    f"{parts.app.conf.id} has run by itself, so it cannot follow {after} now: its "
-                    "results would end, and come again. Nothing was consumed. Leave after= out; or "
-                    "give the new version an id of its own, as version=2 does."
+                    f"{parts.app.conf.id} has already run on its own, so it cannot start in shadow "
+                    f"mode to replace {after}: its output would stop and later resume. No records "
+                    "were processed. Remove after=, or give the new version its own application "
+                    "id, for example with version=2. See app/docs/blue-green.md."
                 )
             if positions_topic(after) not in found:
                 raise ConfigError(
-                    f"No application {after} has run on this Kafka with a version of onceflow that "
-                    "can be followed. Nothing was consumed. Name its id, as the first line of its "
-                    "log has it; or start its workers with this version of onceflow first."
+                    f"No application {after} has run on this Kafka cluster with a release of "
+                    "onceflow that supports blue/green upgrades. No records were processed. Check "
+                    "that after= is the application id in the first log line of the old version, "
+                    "or first upgrade its workers to this release of onceflow. See "
+                    "app/docs/blue-green.md."
                 )
             role, begun = Role(Stage.FOLLOWS, after), Begun(after)
         renamed = self._renamed() or begun.renamed
@@ -133,8 +141,9 @@ class SuccessionWatch:
         renamed = dict([each.split("=") for each in pairs])
         if unknown := sorted(renamed.keys() - known):
             raise ConfigError(
-                f"{app.conf.id} has no table or agent called {', '.join(unknown)}, as --renamed "
-                f"has it. Nothing was consumed. There are {', '.join(sorted(known))}."
+                f"{app.conf.id} has no table or agent called {', '.join(unknown)}, which --renamed "
+                "(renamed=) refers to. No records were processed. Its tables and agents are: "
+                f"{', '.join(sorted(known))}."
             )
         return renamed
 
@@ -164,9 +173,10 @@ class SuccessionWatch:
         is_kept = self._parts.positions.is_kept
         if not is_kept and self._succession.role is not ALONE:
             raise ConfigError(
-                f"Two versions of the application need the topic {self._parts.positions.topic}, "
-                "and this worker may not write it. Nothing was consumed. Allow it; 'onceflow "
-                "topology --resources' names all rights."
+                f"A blue/green upgrade needs the topic {self._parts.positions.topic}, and this "
+                "worker is not allowed to write to it. No records were processed. Grant the "
+                "missing ACLs; 'onceflow topology --resources' lists all that are required. See "
+                "app/docs/reference/kafka.md."
             )
         former = self._succession.begun.after or app_beside(str(self._parts.app.conf.id))
         if former and not self._parts.positions.known_topics:
@@ -329,8 +339,9 @@ def _silent(app_id: str, role: Role) -> ApplicationEnded | None:
     if role.stage not in SILENT:
         return None
     return ApplicationEnded(
-        f"{app_id} {role.stage} beside {role.other}, and is silent. Nothing was sent. Let requests "
-        f"go to the web servers of {role.other}."
+        f"{app_id} is not the active version (its role is '{role.stage}'), so its output is "
+        f"discarded. Nothing was sent. Route requests to the web servers of {role.other}. See "
+        "app/docs/blue-green.md."
     )
 
 

@@ -29,7 +29,8 @@ def test_the_keys_of_a_partition_go_to_new_ones_of_its_own():
 
 
 @pytest.mark.parametrize(
-    ("count", "reason"), [(12, "no multiple"), (8, "no multiple"), (4, "away")]
+    ("count", "reason"),
+    [(12, "not a larger multiple"), (8, "not a larger multiple"), (4, "cannot remove")],
 )
 def test_numbers_with_which_state_would_mix_are_refused(count, reason):
     with pytest.raises(ConfigError, match=reason):

@@ -74,9 +74,9 @@ def test_producers_that_go_on_ask_for_two_runs_and_others_for_one():
 @pytest.mark.parametrize(
     ("wish", "found", "way_out"),
     [
-        (STOPPED, facts(replace(MARKER, released=Handover.HELD)), "stop them in order"),
+        (STOPPED, facts(replace(MARKER, released=Handover.HELD)), "stop them gracefully"),
         (STOPPED, facts(replace(MARKER, released=Handover.UNFINISHED)), "its sinks had all rows"),
-        (WISH, facts(taken=["clicks"]), "Choose another number"),
+        (WISH, facts(taken=["clicks"]), "Choose another partition count"),
         (WISH, facts(tables=[table(needs_stop="follows")]), "--producers-stopped"),
         (WISH, facts(tables=[table(cannot="cannot move")]), "cannot move"),
         (WISH, facts(tables=[table(placing=placed([b"a"]))]), "--record-key totals=module"),
@@ -104,14 +104,14 @@ def test_a_move_is_undone_only_while_nothing_has_come_of_it():
     plan = plan_rescale("shop", undo, facts(growth=moved))
     assert (plan.refusals, plan.stage, plan.before) == ([], Stage.SETTLING, 2)
     started = facts(replace(MARKER, incarnation=Incarnation("two")), growth=moved)
-    with pytest.raises(DataAtRisk, match="return to 2 partitions: a worker has started"):
+    with pytest.raises(DataAtRisk, match="partition count of 2: a worker has started"):
         refuse_rescale(plan_rescale("shop", undo, started))
     copied = facts(growth=replace(moved, copied={Partition("totals-log", 0): Copied(9, 9)}))
     assert plan_rescale("shop", undo, replace(copied, tables=[table()])).refusals == []
-    with pytest.raises(DataAtRisk, match="no table behind totals-log"):
+    with pytest.raises(DataAtRisk, match="no table for totals-log"):
         refuse_rescale(plan_rescale("shop", undo, copied))
     returning = replace(moved, stage=Stage.RETURNING)
-    with pytest.raises(ConfigError, match="on their way back"):
+    with pytest.raises(ConfigError, match="not finished moving the state back"):
         grown_together(WISH, returning, {"orders": 6}, described({"orders": 6}))
     for last in (None, replace(moved, stage=Stage.SETTLING)):
         with pytest.raises(ConfigError, match="nothing to undo"):
@@ -128,7 +128,7 @@ def test_topics_with_as_many_partitions_grow_together():
     assert again == {"orders": Grown("orders", 6, 12, 2)}
     with pytest.raises(ConfigError, match="does not read"):
         grown_together(RescaleWish("views", 6), None, counts, topics)
-    with pytest.raises(ConfigError, match="End that first"):
+    with pytest.raises(ConfigError, match="Finish it first"):
         grown_together(RescaleWish("orders", 8), replace(done, stage=Stage.MOVING), counts, topics)
 
 
@@ -136,9 +136,9 @@ def test_partitions_that_others_added_are_taken_over():
     counts, topics = {"orders": 2, "log": 2}, described({"orders": 4, "log": 2})
     grown = grown_together(RescaleWish("orders", 4), None, counts, topics)
     assert [(at.before, at.count) for at in grown.values()] == [(2, 4), (2, 4)]
-    with pytest.raises(ConfigError, match=r"and 4 by now.*Choose 4, 6, 8"):
+    with pytest.raises(ConfigError, match=r"\(4 in Kafka\).*Choose 4, 6, 8"):
         grown_together(RescaleWish("orders", 2), None, counts, topics)
-    with pytest.raises(ConfigError, match=r"orders has 2 .*cannot take .*Choose 6, 8, 10"):
+    with pytest.raises(ConfigError, match=r"orders has 2 .*cannot remove .*Choose 6, 8, 10"):
         grown_together(RescaleWish("log", 4), None, counts, described({"orders": 5, "log": 2}))
 
 

@@ -156,7 +156,7 @@ async def test_what_is_left_of_emptied_tables_is_not_kept(tmp_path, monkeypatch)
     await world.live(*CLICKS)
     with pytest.raises(KeyboardInterrupt):
         await world.reset(ANEW, killed_in="remove_stores")
-    with pytest.raises(DataAtRisk, match="run it without --keep-tables"):
+    with pytest.raises(DataAtRisk, match="run the reset without --keep-tables"):
         await world.reset(STANDING)
     await world.reset(ANEW)
     await world.live()

@@ -99,9 +99,9 @@ def test_an_application_goes_on_where_it_was_as_far_as_that_is_known():
     plan = plan_reset("shop", wish, standing(kept=kept(MORE, 6), **facts))
     assert [move.after for move in plan.moves] == [5, 6, 2]
     assert (plan.changelogs, plan.directories, plan.to_fence) == ([], (), ["k", "w"])
-    with pytest.raises(ConfigError, match=r"where the application was in orders\[1\]"):
+    with pytest.raises(ConfigError, match=r"no committed offset or offset backup for orders\[1\]"):
         plan_reset("shop", wish, standing())
-    with pytest.raises(ConfigError, match=r"offsets 0 to 7, and 8 is none of them"):
+    with pytest.raises(ConfigError, match=r"Offset 8 is out of range .* offsets 0 to 7"):
         plan_reset("shop", wish, standing(kept=kept(MORE, 8)))
     # As the error advises.
     for said, after in (({"offsets": {MORE: 3}}, 3), ({"at_end": frozenset({"orders"})}, 7)):
@@ -135,7 +135,7 @@ def test_what_does_not_exist_is_refused_before_anything_is_done(wish):
     ("facts", "says"),
     [
         ({"members": [Member("m", "client", "host", None, ())]}, "stop all workers"),
-        ({"is_pending": True}, "holds committed offsets"),
+        ({"is_pending": True}, "includes offsets of the consumer group"),
         ({"open_on": [Partition("c", 1)]}, r"open on c\[1\]"),
         ({"in_doubt": ["7@w"]}, "in doubt"),
     ],

@@ -24,17 +24,17 @@ def test_both_versions_find_the_names_of_the_other_one():
 
 
 def test_windows_that_may_have_another_name_are_asked_for():
-    with pytest.raises(DataAtRisk, match="visits, and only shop-v2 such called stays"):
+    with pytest.raises(DataAtRisk, match="visits, and only shop-v2 has stays"):
         refuse(progress(only_old=["visits"], only_new=["stays"]), 0)
     refuse(progress(only_old=["visits"]), 0)
     refuse(progress(only_new=["stays"]), 0)
 
 
 def test_sessions_that_would_be_missing_are_asked_for():
-    with pytest.raises(DataAtRisk, match="Sessions of visits end sooner in shop-v2"):
+    with pytest.raises(DataAtRisk, match="session windows of visits close earlier in shop-v2"):
         refuse(progress()._replace(cut_sessions=("visits",)), 0)
 
 
 def test_records_that_the_new_version_has_given_up_are_asked_for():
-    with pytest.raises(DataAtRisk, match="given up 3 records"):
+    with pytest.raises(DataAtRisk, match=r"dead-lettered .* 3 records"):
         refuse(progress(), 3)

@@ -109,7 +109,7 @@ async def test_tables_whose_keys_have_moved_to_new_partitions(monkeypatch, topic
         lambda _, starts, __: dict.fromkeys(starts, first_ms),
     )
     if topic == "orders" and first_ms == 999:
-        with pytest.raises(ConfigError, match="orders has records from before"):
+        with pytest.raises(ConfigError, match="from before the rescale remain in orders"):
             await refuse_moved_keys(runtime, "shop")
     else:
         await refuse_moved_keys(runtime, "shop")
