@@ -16,11 +16,12 @@ app = typer.Typer()
 def handback(app_path: AppPath) -> None:
     """Prepare the changelogs of a stopped application for a rollback to Faust.
 
-    The command acts immediately; it has no dry run. It appends records to the changelog topics,
-    so that Faust restores only committed state from them.
+    The command acts immediately; it has no dry run. It appends records to the
+    changelog topics, so that Faust restores only committed state from them.
 
-    To roll back, stop all workers, run this command, change the broker URL back, and start the
-    workers. Faust resumes at the committed offsets. See app/docs/migrating-from-faust.md.
+    To roll back, stop all workers, run this command, change the broker URL
+    back, and start the workers. Faust resumes at the committed offsets. See
+    app/docs/migrating-from-faust.md.
 
     Example: onceflow handback shop:app
     """

@@ -41,6 +41,29 @@ _TELLING_S = 2.0
 _SHOWN = 20
 """Differences that are shown of each topic or table."""
 
+SaveOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--save", metavar="FILE", help="Save all results to this file, for a later --against."
+    ),
+]
+AgainstOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--against",
+        metavar="FILE",
+        help="Replay the period in this --save file, and show how the results differ from the "
+        "saved results.",
+    ),
+]
+ExpectOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--expect",
+        metavar="NAME",
+        help="Exclude this topic or table from the comparison. Repeatable.",
+    ),
+]
 CallsOption = Annotated[
     bool,
     typer.Option(
@@ -95,38 +118,19 @@ def replay(
     wished: Wished,
     app_path: AppPath,
     *,
-    save: Annotated[
-        Path | None,
-        typer.Option(
-            "--save", metavar="FILE", help="Save all results to this file, for a later --against."
-        ),
-    ] = None,
-    against: Annotated[
-        Path | None,
-        typer.Option(
-            "--against",
-            metavar="FILE",
-            help="Replay the period in this --save file, and show how the results differ from the "
-            "saved results.",
-        ),
-    ] = None,
-    expect: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--expect",
-            metavar="NAME",
-            help="Exclude this topic or table from the comparison. Repeatable.",
-        ),
-    ] = None,
+    save: SaveOption = None,
+    against: AgainstOption = None,
+    expect: ExpectOption = None,
     broker: BrokerOption = None,
     output: OutputOption = "table",
 ) -> None:
     """Re-run past input locally against the state of that time.
 
-    Point-in-time replay needs state history (the setting keep_past). Your code runs in this
-    process, so you can use a debugger. Nothing is written to Kafka or to sinks, but any
-    external calls in your code are made again. Exit code 1 means that records failed, or that
-    --against found differences. See app/docs/replay.md.
+    Point-in-time replay needs state history (the setting keep_past). Your code
+    runs in this process, so you can use a debugger. Nothing is written to Kafka
+    or to sinks, but any external calls in your code are made again. Exit code 1
+    means that records failed, or that --against found differences. See
+    app/docs/replay.md.
 
     Example: onceflow replay shop:app --at 2026-12-22T14:02:00Z --for 5m --key ann
 

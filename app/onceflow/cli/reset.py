@@ -124,13 +124,14 @@ def reset(
 ) -> None:
     """Reset a stopped application: empty its tables and set its committed offsets.
 
-    Without --execute, the command is a dry run. A reset does not remove earlier output: output
-    topics, rows in sinks and outboxes, and the dead-letter queue stay as they are. The
-    application reprocesses its input from the new offsets and writes those results again.
+    Without --execute, the command is a dry run. A reset does not remove earlier
+    output: output topics, rows in sinks and outboxes, and the dead-letter queue
+    stay as they are. The application reprocesses its input from the new offsets
+    and writes those results again.
 
-    The command changes nothing and exits with code 4 if workers are running or a transaction is
-    in doubt. If it is interrupted, run it again; workers cannot start until it has finished.
-    See app/docs/backfills.md.
+    The command changes nothing and exits with code 4 if workers are running or
+    a transaction is in doubt. If it is interrupted, run it again; workers
+    cannot start until it has finished. See app/docs/backfills.md.
 
     Example: onceflow reset shop:app --to earliest --execute
     """

@@ -84,16 +84,17 @@ def succession(
 ) -> None:
     """Blue/green upgrade: show status, cut over or roll back.
 
-    Start the new version with 'onceflow worker MODULE:APP --after ID', where ID is the
-    application id of the old version. The new version builds its state in shadow mode, in which
-    its output is discarded. Without --switch or --back, this command only shows the status.
+    Start the new version with 'onceflow worker MODULE:APP --after ID', where ID
+    is the application id of the old version. The new version builds its state
+    in shadow mode, in which its output is discarded. Without --switch or
+    --back, this command only shows the status.
 
-    With --switch, the old version stops at a cutover offset in each input partition, and the
-    new version emits output from those offsets on. The old workers keep running, so that --back
-    can roll back to them.
+    With --switch, the old version stops at a cutover offset in each input
+    partition, and the new version emits output from those offsets on. The old
+    workers keep running, so that --back can roll back to them.
 
-    --switch and --back act immediately; they have no dry run. If the command is interrupted,
-    run it again. See app/docs/blue-green.md.
+    --switch and --back act immediately; they have no dry run. If the command is
+    interrupted, run it again. See app/docs/blue-green.md.
 
     Example: onceflow succession shop:app --switch
     """

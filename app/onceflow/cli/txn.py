@@ -57,8 +57,9 @@ def list_transactions(
 ) -> None:
     """List unfinished transactions, oldest first, followed by those with heuristic outcomes.
 
-    A heuristic outcome means that a sink and Kafka contradict each other, for example because a
-    prepared transaction was committed or rolled back manually.
+    A heuristic outcome means that a sink and Kafka contradict each other, for
+    example because a prepared transaction was committed or rolled back
+    manually.
 
     Example: onceflow txn list --app shop:app
     """
@@ -86,8 +87,8 @@ def show(
 ) -> None:
     """Show the coordinator's record of one transaction. This changes nothing.
 
-    With --app, the command also shows the evidence in the sinks and in Kafka. Exit code 1 means
-    that the transaction was not found.
+    With --app, the command also shows the evidence in the sinks and in Kafka.
+    Exit code 1 means that the transaction was not found.
 
     Example: onceflow txn show 7@cGF5bWVudHM --app shop:app
     """
@@ -128,12 +129,13 @@ def resolve(
 ) -> None:
     """Commit or abort a prepared transaction manually, in every sink that still has it.
 
-    The command acts immediately; it has no dry run. Workers resolve in-doubt transactions
-    automatically when they start, so you rarely need it.
+    The command acts immediately; it has no dry run. Workers resolve in-doubt
+    transactions automatically when they start, so you rarely need it.
 
-    The command first fences the worker that began the transaction. It then reads the evidence:
-    the commit markers of all partitions in Kafka, and the marker rows in all sinks. It rejects
-    an outcome that contradicts the evidence. See app/docs/in-doubt.md.
+    The command first fences the worker that began the transaction. It then
+    reads the evidence: the commit markers of all partitions in Kafka, and the
+    marker rows in all sinks. It rejects an outcome that contradicts the
+    evidence. See app/docs/in-doubt.md.
 
     Example: onceflow txn resolve shop:app 7@cGF5bWVudHM commit
     """
@@ -151,11 +153,12 @@ def resolve(
 def end_forgotten(app_path: AppPath, output: OutputOption = "table") -> None:
     """Complete hanging transactions that Kafka has decided but left open in some partitions.
 
-    A hanging transaction blocks read_committed consumers. The command commits or aborts each
-    one as Kafka decided. It acts immediately; it has no dry run.
+    A hanging transaction blocks read_committed consumers. The command commits
+    or aborts each one as Kafka decided. It acts immediately; it has no dry run.
 
-    It needs the Read and Describe ACLs on __transaction_state, and the Describe ACL on
-    __consumer_offsets. See "Repair of hanging transactions" in app/docs/reference/kafka.md.
+    It needs the Read and Describe ACLs on __transaction_state, and the Describe
+    ACL on __consumer_offsets. See "Repair of hanging transactions" in
+    app/docs/reference/kafka.md.
 
     Example: onceflow txn end-forgotten shop:app
     """
