@@ -53,7 +53,7 @@ def test_a_transaction_is_tried_and_nothing_stays(kafka, shop, capsys, tmp_path)
     for name in ("kafka", "version", "transactions", "probe", "rights", "disk", "sinks"):
         assert (name, "ok") in findings, document
     assert (tmp_path / "rows.db").exists()
-    assert "made and deleted" in document["traces"][0]
+    assert "created and deleted" in document["traces"][0]
     admin = AdminClient({"bootstrap.servers": kafka.bootstrap})
     # Kafka answers a deletion before its brokers have left the topic out of their lists.
     while any(PROBE_PREFIX in each for each in admin.list_topics(timeout=600).topics):
@@ -94,5 +94,5 @@ def test_a_kafka_that_does_not_answer_still_shows_what_this_machine_has(capsys, 
     broker = f"127.0.0.1:{unused_tcp_port}"
     code, document, findings = check(capsys, "--broker", broker, "--timeout", "1")
     assert (code, document["outcome"], document["cluster_id"]) == (3, "unreachable", None)
-    assert "no answer within 1 s" in findings["kafka", "failure"][0]["message"]
+    assert "no response within 1 s" in findings["kafka", "failure"][0]["message"]
     assert any(name == "disk" for name, _ in findings)

@@ -108,14 +108,14 @@ def test_letters_are_listed_shown_and_sent_back_once(shop):
     code, out, err = shop.run("dlq", "list", "APP", "--limit", "1")
     # A time of day may look like the place of a letter.
     shown = {word for word in out.split() if word in {"0:0", "0:1", "0:2"}}
-    assert (code, shown, "2 earlier" in err) == (0, {"0:2"}, True)
+    assert (code, shown, "newest 1 of 3" in err) == (0, {"0:2"}, True)
 
     shown = shop.document("dlq", "show", "APP", "0:1")
     assert shown["key"] == {"text": "k2"}
     assert shown["headers"] == [{"name": "trace", "value": {"text": "t2"}}]
     assert shown["stack"] == "Traceback"
     code, _, err = shop.run("dlq", "show", "APP", "0:99")
-    assert (code, "no letter 0:99" in err) == (1, True)
+    assert (code, "no dead-letter record 0:99" in err) == (1, True)
 
     planned = shop.document("dlq", "replay", "APP", "0:1")
     assert (planned["is_executed"], planned["ready"], planned["sent"]) == (False, 1, 0)
@@ -158,7 +158,8 @@ def test_late_letters_are_told_before_and_count_with_another_time(shop):
     planned = shop.document("dlq", "replay", "APP", "--all")
     assert [each["late_for"] for each in planned["letters"]] == [["minute"], []]
     code, _, err = shop.run("dlq", "replay", "APP", "--all")
-    assert (code, "1 are late for windows of minute" in err, "--time now" in err) == (0, True, True)
+    is_late = "1 record is late for closed windows of minute" in err
+    assert (code, is_late, "--time now" in err) == (0, True, True)
     words = ("--all", "--execute", "--time", "1700000090000")
     done = shop.document("dlq", "replay", "APP", *words)
     assert (done["sent"], done["late"]) == (2, [])
@@ -189,11 +190,11 @@ def test_what_cannot_go_back_is_said_and_stays(shop):
     assert committed_values(shop.bootstrap, kept) == [b"whole record"] * 2
 
     code, _, err = shop.run("dlq", "replay", "APP")
-    assert (code, "Name the letters" in err) == (2, True)
+    assert (code, "No dead-letter records were selected" in err) == (2, True)
     code, _, err = shop.run("dlq", "replay", "APP", "12")
     assert (code, "PARTITION:OFFSET" in err) == (2, True)
     code, _, err = shop.run("dlq", "replay", "APP", "0:77")
-    assert (code, "no letter 0:77" in err) == (1, True)
+    assert (code, "no dead-letter record 0:77" in err) == (1, True)
 
 
 def test_a_replay_that_is_killed_and_started_again_doubles_and_loses_nothing(shop, tmp_path):
@@ -214,11 +215,11 @@ def test_a_replay_that_is_killed_and_started_again_doubles_and_loses_nothing(sho
     )
     said = ""
     for said in process.stderr:
-        if "sent back" in said:
+        if " replayed, " in said:
             break
     process.send_signal(signal.SIGKILL)
     process.communicate()
-    assert "sent back" in said
+    assert " replayed, " in said
 
     done = shop.document("dlq", "replay", "APP", "--all", "--execute")
     assert done["sent"] < total

@@ -86,7 +86,7 @@ def test_lag_of_an_application_from_before_its_start_to_a_pending_transaction(sh
     code, document, said = lag(capsys, "harness.shopapp:app")
     first, second = document["partitions"]
     assert (code, document["app"], document["lag"]) == (1, shop.app_id, 3)
-    assert f"{shop.app_id} never ran on this Kafka" in said
+    assert f"{shop.app_id} has never run on this cluster" in said
     assert (first["state"], first["committed"], first["lag"]) == ("not_started", None, 3)
     assert (second["lag"], second["age_s"]) == (0, None)
     assert 0 <= first["age_s"] <= (time.time_ns() - sent_ns) / 1e9 + 0.001
@@ -167,7 +167,7 @@ def test_what_a_worker_read_and_deleted_meanwhile_does_not_wait(shop):
 def test_a_kafka_that_does_not_run_ends_with_its_own_code(capsys):
     code, document, said = lag(capsys, "--app", "x", "--broker", "127.0.0.1:1", "--timeout", "1")
     assert (code, document) == (3, None)
-    assert "No Kafka runs at 127.0.0.1:1. Nothing was done." in said
+    assert "No Kafka broker is running at 127.0.0.1:1. Nothing was changed." in said
     assert "onceflow kafka start --port 1" in said
 
 

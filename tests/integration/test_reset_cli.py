@@ -267,7 +267,7 @@ def test_a_row_is_set_or_deleted_by_hand_while_no_worker_runs(shop, monkeypatch)
 
     monkeypatch.setattr(reset_doing, "look", late)
     code, _, err = shop.run(*change, "--execute")
-    assert (code, "has started meanwhile" in err) == (4, True), err
+    assert (code, "started while the command was running" in err) == (4, True), err
     monkeypatch.undo()
     shop.program.send(shop.source, [(b"b", b"1", 0, 8_000)])
     assert [total for _, total, *_ in shop.outputs(5)] == [1, 2, 4, 3, 4]

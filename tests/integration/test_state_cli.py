@@ -67,12 +67,12 @@ def test_rows_are_what_is_committed_of_every_partition(shop):
     assert [row["key"] for row in found["rows"]] == ["albert", "bob"]
 
     code, out, err = shop.run("state", "get", "APP", "totals", "gone")
-    assert (code, "no row with the key 'gone'" in err) == (1, True)
+    assert (code, "no entry with the key 'gone'" in err) == (1, True)
     code, out, err = shop.run("state", "scan", "APP", "totals", "--limit", "2")
     assert code == 0
     assert "alice" in out
     assert "bob" not in out
-    assert "more rows" in err
+    assert "more entries" in err
 
 
 def test_windows_have_bounds_sets_have_members_and_the_rest_is_said(shop):
@@ -99,11 +99,11 @@ def test_windows_have_bounds_sets_have_members_and_the_rest_is_said(shop):
     code, _, err = shop.run("state", "get", "APP", "nothing", "a")
     assert (code, "counts, sums, tags, totals" in err) == (2, True)
     code, _, err = shop.run("state", "get", "APP", "totals", "a")
-    assert (code, "start one" in err) == (2, True)
+    assert (code, "Start a worker" in err) == (2, True)
     code, _, err = shop.run("state", "scan", "APP", "tags", "--partition", "2")
     assert (code, "no partition 2" in err) == (2, True)
     code, _, err = shop.run("state", "get", "APP", "tags", "a", "--window", "yesterday")
-    assert (code, "is no time" in err) == (2, True)
+    assert (code, "is not a valid time" in err) == (2, True)
 
 
 def test_aggregates_are_read_too_and_too_much_is_refused(shop, monkeypatch):
@@ -119,7 +119,7 @@ def test_aggregates_are_read_too_and_too_much_is_refused(shop, monkeypatch):
     }
     monkeypatch.setattr("onceflow.operate.stored_rows.STATE_ROWS_HELD_MAX", 0)
     code, _, err = shop.run("state", "scan", "APP", "sums")
-    assert (code, "more than 0 such rows" in err) == (1, True)
+    assert (code, "more than 0 matching entries" in err) == (1, True)
 
 
 def test_an_application_that_never_ran_has_nothing_and_another_broker_can_be_named(shop):
@@ -129,7 +129,7 @@ def test_an_application_that_never_ran_has_nothing_and_another_broker_can_be_nam
     for words in (["dlq", "replay", "APP", "--all", "--execute"], ["reset", "APP", "--execute"]):
         assert shop.document(*words, "--broker", broker)["is_executed"] is True
     code, _, err = shop.run("dlq", "show", "APP", "0:1", "--broker", broker)
-    assert (code, "no letter 0:1" in err) == (1, True)
+    assert (code, "no dead-letter record 0:1" in err) == (1, True)
     code, _, err = shop.run("state", "get", "APP", "totals", "a", "--broker", "a/b")
     assert (code, "is not host:port" in err) == (2, True)
 
@@ -139,5 +139,5 @@ def test_a_transaction_that_hangs_is_not_waited_for_without_end(shop, monkeypatc
     changelog = shop.topic(f"{shop.app_id}-totals-changelog", 2)
     hanging = shop.send(changelog, [(b'"a"', b"1", 0, None)], f"{shop.app_id}.w.0")
     code, _, err = shop.run("state", "get", "APP", "totals", "a")
-    assert (code, "a transaction hangs on this partition" in err) == (3, True)
+    assert (code, "a hanging transaction blocks this partition" in err) == (3, True)
     hanging.abort_transaction(30)

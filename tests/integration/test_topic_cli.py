@@ -78,7 +78,7 @@ def test_a_line_that_is_no_record_is_named_with_what_was_sent(shop, tmp_path):
     )
     assert code == 2
     assert "-orders: 1" in err
-    assert "Line 2 is no JSON object" in err
+    assert "Line 2 is not a JSON object" in err
 
 
 def test_keys_and_times_are_those_of_the_file(shop, tmp_path):

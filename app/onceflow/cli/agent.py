@@ -12,37 +12,39 @@ from onceflow.cli.target import AppPath, BrokerOption, operated_app
 from onceflow.limits import TOPICS_LOOK_S
 
 app = typer.Typer(
-    help="Pause one agent, and let it go on. Workers keep running, and know of it some seconds "
-    "later; those that start know it at once.",
+    help="Pause or resume one agent while the workers keep running. Running workers apply the "
+    "change within seconds, and starting workers immediately.",
     no_args_is_help=True,
-    epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration, 3 Kafka is not reachable.",
+    epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration error, 3 Kafka is not reachable.",
 )
 
-Name = Annotated[str, typer.Argument(metavar="AGENT", help="Its name, from 'onceflow topology'.")]
+Name = Annotated[
+    str, typer.Argument(metavar="AGENT", help="The agent's name, as shown by 'onceflow topology'.")
+]
 
 
 @app.command()
 def pause(app_path: AppPath, agent: Name, broker: BrokerOption = None, by: ByOption = "") -> None:
-    """Let an agent get no more records, until 'resume'.
+    """Stop delivering records to an agent until it is resumed.
 
-    Other agents of the same topics wait with it, and so do windows that these
-    topics feed. Nothing is lost: the records stay in Kafka.
+    Other agents that read the same topics wait too, as do the windows that
+    these topics feed. The records stay in Kafka until retention deletes them.
 
     Example: onceflow agent pause shop:app add
     """
     from onceflow.operate.pausing import Pause, tell_workers
 
     name = tell_workers(operated_app(app_path, broker), agent, Pause.BEGINS, by)
-    say(f"{name} is paused; workers that run know it within {TOPICS_LOOK_S:.0f} s")
+    say(f"{name} is paused; running workers apply the change within {TOPICS_LOOK_S:.0f} s")
 
 
 @app.command()
 def resume(app_path: AppPath, agent: Name, broker: BrokerOption = None, by: ByOption = "") -> None:
-    """Let a paused agent go on where it was.
+    """Resume a paused agent from where it stopped.
 
     Example: onceflow agent resume shop:app add
     """
     from onceflow.operate.pausing import Pause, tell_workers
 
     name = tell_workers(operated_app(app_path, broker), agent, Pause.ENDS, by)
-    say(f"{name} goes on; workers that run know it within {TOPICS_LOOK_S:.0f} s")
+    say(f"{name} is resumed; running workers apply the change within {TOPICS_LOOK_S:.0f} s")

@@ -25,8 +25,8 @@ _INDENT = 9
 
 
 @app.command(
-    epilog="Exit codes: 0 nothing failed (warnings are allowed), 1 something failed, 2 usage or "
-    "configuration, 3 Kafka is not reachable."
+    epilog="Exit codes: 0 no check failed (warnings are allowed), 1 a check failed, 2 usage or "
+    "configuration error, 3 Kafka is not reachable."
 )
 @with_options(TargetOptions)
 def check(
@@ -36,8 +36,8 @@ def check(
     probe: Annotated[
         bool,
         typer.Option(
-            help="Commit a real transaction as a test, in a temporary topic onceflow-check-... "
-            "that is deleted afterwards. --no-probe creates nothing in Kafka."
+            help="Commit a test transaction to a temporary topic, onceflow-check-..., which is "
+            "deleted afterwards. With --no-probe, the command creates nothing in Kafka."
         ),
     ] = True,
     sinks: Annotated[
@@ -50,12 +50,12 @@ def check(
     ] = False,
     output: OutputOption = "table",
 ) -> None:
-    """Check everything that workers need, and say how to fix what is wrong.
+    """Run preflight checks of the cluster and this machine, and suggest fixes.
 
-    It checks Kafka, transactions, clocks, topics, rights, retention, disk,
-    open files, ports, the group with the transaction register, and with
-    --sinks the sinks. Without an application, it runs only the checks that
-    do not need one.
+    The command checks the brokers, transactions, clock skew, topics, ACLs,
+    retention, disk space, the open-file limit, the HTTP port, the coordinator
+    and, with --sinks, the sinks. Without an application, it runs only the
+    checks that do not need one. See app/docs/commands.md.
 
     Example: onceflow check shop:app
 

@@ -34,11 +34,11 @@ if TYPE_CHECKING:
     from onceflow.operate.dead_letters_replay import Planned
 
 app = typer.Typer(
-    help="Dead letters: records that were given up after errors. List them, show one with its "
-    "error, and send them back.",
+    help="List, inspect and replay dead-letter records.\n\nThe dead-letter queue (DLQ) holds the "
+    "records that failed permanently. See app/docs/error-handling.md.",
     no_args_is_help=True,
-    epilog="Exit codes: 0 ok, 1 no such letter, or some letters cannot be sent back, 2 usage or "
-    "configuration, 3 Kafka is not reachable, 4 another replay has taken over.",
+    epilog="Exit codes: 0 ok, 1 a dead-letter record was not found or cannot be replayed, 2 usage "
+    "or configuration error, 3 Kafka is not reachable, 4 fenced by another 'dlq replay'.",
 )
 
 
@@ -51,27 +51,27 @@ class Chosen:
     """
 
     since_ms: Annotated[
-        int | None, moment_option("--since", "Only letters written at or after this time")
+        int | None, moment_option("--since", "Only records dead-lettered at or after this time")
     ] = None
     until_ms: Annotated[
-        int | None, moment_option("--until", "Only letters written before this time")
+        int | None, moment_option("--until", "Only records dead-lettered before this time")
     ] = None
     topic: Annotated[
-        str | None, typer.Option("--topic", help="Only letters whose record came from this topic.")
+        str | None, typer.Option("--topic", help="Only records that came from this topic.")
     ] = None
     agent: Annotated[
-        str | None, typer.Option("--agent", help="Only records that this agent gave up.")
+        str | None, typer.Option("--agent", help="Only records on which this agent failed.")
     ] = None
     error: Annotated[
-        str | None, typer.Option("--error", help="Only letters whose error contains this text.")
+        str | None, typer.Option("--error", help="Only records whose error contains this text.")
     ] = None
     of: Annotated[
         str | None,
         typer.Option(
             "--of",
             metavar="ID",
-            help="Letters of the version from which this one has taken over, by its id. What it "
-            "gave up, this version has left out.",
+            help="After a blue/green upgrade, use the dead-letter queue of the previous version "
+            "(its application id). The current version skipped these records.",
         ),
     ] = None
 
@@ -99,14 +99,17 @@ class ToReplay(Chosen):
     """
 
     everything: Annotated[
-        bool, typer.Option("--all", help="Send back all letters. Without it, give ids or filters.")
+        bool,
+        typer.Option(
+            "--all", help="Replay all dead-letter records. Without --all, specify ids or filters."
+        ),
     ] = False
     time_ms: Annotated[
         int | None,
         moment_option(
             "--time",
-            "Give the records this time in place of their own, so that windows count them that are "
-            "still open",
+            "Replace the records' timestamps with this time, so that they count in windows that "
+            "are still open",
         ),
     ] = None
     by: ByOption = "somebody"
@@ -119,12 +122,15 @@ def list_letters(
     app_path: AppPath,
     *,
     limit: Annotated[
-        int, typer.Option("--limit", min=1, max=100_000, help="Show at most this many, the latest.")
+        int,
+        typer.Option(
+            "--limit", min=1, max=100_000, help="Show at most this many records, the newest ones."
+        ),
     ] = 100,
     broker: BrokerOption = None,
     output: OutputOption = "table",
 ) -> None:
-    """List dead letters, the latest last, and show which were already sent back.
+    """List dead-letter records, oldest first, and show which were already replayed.
 
     Example: onceflow dlq list shop:app --since 2h
     """
@@ -142,22 +148,29 @@ def list_letters(
     document = {"topic": box.topic, "letters": letters, "total": total}
     print_result(document, output, print_letters)
     if total > len(kept):
-        say(f"{total - len(kept)} earlier ones are not shown; see --limit, --until")
+        say(
+            f"showing the newest {len(kept)} of {total}; use --limit or --until to see older "
+            "records"
+        )
 
 
 @app.command()
 def show(
     app_path: AppPath,
     place: Annotated[
-        str, typer.Argument(metavar="PARTITION:OFFSET", help="Id of the letter, from 'dlq list'.")
+        str,
+        typer.Argument(
+            metavar="PARTITION:OFFSET",
+            help="The id of the dead-letter record, as shown by 'dlq list'.",
+        ),
     ],
     *,
     broker: BrokerOption = None,
     output: OutputOption = "table",
 ) -> None:
-    """Show one dead letter: where its record came from, the error, and the bytes.
+    """Show one dead-letter record: its origin, error, key, value and stack trace.
 
-    Exit code 1: there is no such letter.
+    The exit code is 1 if the record does not exist.
 
     Example: onceflow dlq show shop:app 0:12
     """
@@ -170,7 +183,7 @@ def show(
     box = _box_of(found)
     letter = next((each for each in _letters(box, wanted) if each.place == wanted), None)
     if letter is None:
-        say(f"{box.topic} has no letter {place}; 'onceflow dlq list' shows them")
+        say(f"{box.topic} has no dead-letter record {place}; 'onceflow dlq list' shows the ids")
         raise typer.Exit(1)
     document = document_of_letter(letter, box.notes().get(wanted), box.topic)
     try:
@@ -187,28 +200,38 @@ def replay(
     app_path: AppPath,
     places: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[PARTITION:OFFSET]...", help="Ids of letters, from 'dlq list'."),
+        typer.Argument(
+            metavar="[PARTITION:OFFSET]...",
+            help="Ids of dead-letter records, as shown by 'dlq list'.",
+        ),
     ] = None,
     *,
     limit: Annotated[
         int,
         typer.Option(
-            "--limit", min=1, max=1_000_000, help="Send back at most this many, the earliest."
+            "--limit",
+            min=1,
+            max=1_000_000,
+            help="Replay at most this many records, the oldest ones.",
         ),
     ] = 10_000,
     is_each: Annotated[
-        bool, typer.Option("--letters", help="Show each letter, not only how many of a kind.")
+        bool,
+        typer.Option(
+            "--letters", help="List every dead-letter record instead of counts by error type."
+        ),
     ] = False,
     execute: ExecuteOption = False,
     broker: BrokerOption = None,
     output: OutputOption = "table",
 ) -> None:
-    """Send each letter back, once, to the partition that its record came from.
+    """Replay (redrive) dead-letter records to the partitions that they came from.
 
-    Correct the agent first. Workers may keep running.
+    Deploy the fix first. Workers can keep running. The command is a dry run
+    unless you pass --execute.
 
-    Letters that were already sent back are left out. So if a replay was
-    interrupted, just run it again.
+    Each record is replayed only once, so it is safe to run the command again
+    after an interruption.
 
     Example: onceflow dlq replay shop:app --error KeyError --since 2h --execute
     """
@@ -217,11 +240,7 @@ def replay(
     from onceflow.operate.dead_letters_replay import Readiness, ensure_notes, replay_letters
 
     named = frozenset(read_place(each) for each in places or [])
-    if (chosen.is_everything and not named) != chosen.everything:
-        raise ConfigError(
-            "Name the letters to be sent back, give --since, --until, --topic, --agent or --error, "
-            "or --all for all of them; and not both. Nothing was sent."
-        )
+    _check_selection(chosen, named)
     found = operated_app(app_path, broker)
     box = _box_of(found, chosen.of)
     plan, is_cut = _plan(found, box, chosen, named, limit)
@@ -232,7 +251,7 @@ def replay(
     sent = 0
 
     def tell(done: int, left: int) -> None:
-        say(f"{done} sent back, {left} to go")
+        say(f"{done} replayed, {left} remaining")
 
     if execute and ready:
         box = asyncio.run(ensure_notes(found, box))
@@ -241,6 +260,18 @@ def replay(
     document = document_of_replay(box, plan, late, execute, sent, is_cut)
     print_result(document, output, partial(print_replay, is_each=is_each))
     _tell_of_the_rest(document, named)
+
+
+def _check_selection(chosen: ToReplay, named: Collection[LetterId]) -> None:
+    """Require either ``--all``, or ids or filters."""
+    is_selected = bool(named) or not chosen.is_everything
+    if is_selected and chosen.everything:
+        raise ConfigError("--all cannot be combined with ids or filters. Nothing was sent.")
+    if not is_selected and not chosen.everything:
+        raise ConfigError(
+            "No dead-letter records were selected. Nothing was sent. Specify ids, a filter "
+            "(--since, --until, --topic, --agent or --error), or --all."
+        )
 
 
 def _plan(
@@ -274,16 +305,24 @@ def _plan(
 
 def _tell_of_the_rest(document: dict[str, Any], named: Collection[LetterId]) -> None:
     """Say what is left to do. Exit with 1 if a letter is missing or cannot be sent back."""
+    from onceflow.operate.progress import counted
+
     if document["is_cut"]:
-        say("there are more letters than --limit; run it again for the rest")
+        say("more records match than --limit allows; run the command again for the rest")
     if not document["is_executed"] and document["ready"]:
-        say("nothing was sent; add --execute to send them back")
+        say("dry run: nothing was sent; add --execute to replay the records")
     known = {each["id"] for each in document["letters"]}
     missing = sorted({str(each) for each in named} - known)
     if missing:
-        say(f"there is no letter {', '.join(missing)}; 'onceflow dlq list' shows them")
+        say(
+            f"there is no dead-letter record {', '.join(missing)}; 'onceflow dlq list' shows the "
+            "ids"
+        )
     if document["refused"]:
-        say(f"{document['refused']} letters cannot be sent back; their standing says why")
+        say(
+            f"{counted(document['refused'], 'dead-letter record')} cannot be replayed; the status "
+            "in the output gives the reason. See app/docs/error-handling.md."
+        )
     if missing or document["refused"]:
         raise typer.Exit(1)
 
@@ -292,7 +331,7 @@ def read_place(text: str) -> LetterId:
     """Parse ``PARTITION:OFFSET``."""
     from onceflow.operate.dead_letters import LetterId
 
-    what = "letter: PARTITION:OFFSET, as 'onceflow dlq list' shows them"
+    what = "dead-letter record id (PARTITION:OFFSET, as shown by 'onceflow dlq list')"
     number, offset = parts_of(text, r"([0-9]+):([0-9]+)", what)
     return LetterId(int(number), int(offset))
 
@@ -303,7 +342,10 @@ def _box_of(found: Any, version: str | None = None) -> LetterBox:
 
     box = asyncio.run(open_letter_box(found, version))
     if box.topic_id is None:
-        say(f"{box.topic} does not exist: no worker of the application ever started here")
+        say(
+            f"{box.topic} does not exist: no worker of the application has ever started on this "
+            "cluster"
+        )
     return box
 
 

@@ -24,8 +24,8 @@ app = typer.Typer()
 
 
 @app.command(
-    epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration, 3 Kafka is not reachable, 4 "
-    "data at risk: workers refuse to continue at a committed offset. The message says why."
+    epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration error, 3 Kafka is not reachable, "
+    "4 data at risk: workers cannot resume from a committed offset (the message gives the reason)."
 )
 @with_options(TargetOptions)
 def lag(
@@ -38,7 +38,7 @@ def lag(
             "--app",
             "-A",
             metavar="ID",
-            help="The application's id, instead of MODULE:APP. No code is imported.",
+            help="The application id, instead of MODULE:APP. No code is imported.",
         ),
     ] = None,
     watch_s: Annotated[
@@ -48,11 +48,11 @@ def lag(
     is_each: EachOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Show how far an application is behind, in offsets and by the age of the next record.
+    """Show consumer lag, in offsets and as the age of the next record.
 
-    Lag is the last stable offset minus the committed offset. "Pending" means
-    that a transaction of the application is still open, so newer offsets may
-    follow.
+    Lag is the last stable offset minus the committed offset. "pending" means
+    that one of the application's transactions is still open and may commit
+    newer offsets. See app/docs/commands.md.
 
     Example: onceflow lag shop:app
 
@@ -62,7 +62,7 @@ def lag(
 
     if (app_path is None) == (group is None):
         raise ConfigError(
-            "Name the application either as MODULE:APP or by its id with --app. Nothing was done."
+            "Specify the application either as MODULE:APP or by its id with --app, but not both."
         )
     target = options.answering(app_path)
     while True:
@@ -84,10 +84,14 @@ def print_report(report: LagReport, *, is_each: bool = False) -> None:
     """Print how far an application is behind, the state of its consumer group, and a table."""
     shown = [each for each in report.partitions if not each.topic.endswith(LEADER_SUFFIX)]
     is_each = is_each or len(shown) <= PARTITIONS_SHOWN
-    age = "" if report.age_s is None else f", the next record waits for {duration(report.age_s)}"
+    age = (
+        ""
+        if report.age_s is None
+        else f", the next record has been waiting for {duration(report.age_s)}"
+    )
     print_text(f"{report.app}: lag {report.lag}{age}, group {report.group_state.replace('_', ' ')}")
     if report.is_pending:
-        print_text("pending: an open transaction holds newer offsets back")
+        print_text("pending: a transaction is still open and may commit newer offsets")
     if slowest := _slowest(report):
         print_text(slowest)
     print_table(_by_partition(shown) if is_each else _by_topic(shown))
@@ -144,7 +148,10 @@ def _slowest(report: LagReport) -> str:
     slowest = min(clocks_ms, key=clocks_ms.__getitem__, default="")
     if not slowest or max(clocks_ms.values()) - clocks_ms[slowest] < _AHEAD_MS:
         return ""
-    return f"event time is furthest behind in {slowest}: the windows that it feeds wait for it"
+    return (
+        f"the watermark is furthest behind in {slowest}: windows that depend on this partition "
+        "wait for it"
+    )
 
 
 def _shown_clock(last: LastCommit | None) -> str:
@@ -160,6 +167,6 @@ def _shown_owner(row: PartitionLag) -> str:
         unnamed = last.incarnation if last and last.is_held else row.owner.client_id
         return f"{row.owner.worker_id or unnamed} {row.owner.host}"
     if last is None:
-        return "nobody"
-    how = "not handed over by" if last.is_held else "handed over by"
-    return f"nobody, {how} {last.incarnation}"
+        return "none"
+    how = "not released by" if last.is_held else "released by"
+    return f"none, {how} {last.incarnation}"

@@ -28,6 +28,7 @@ from onceflow.operate.dead_letters import Fate, Late, Letter, LetterBox, Replaye
 from onceflow.operate.dead_letters_replay import Planned, Readiness
 from onceflow.operate.past_rows import Row
 from onceflow.operate.printed_records import document_of_record, shown_bytes
+from onceflow.operate.progress import counted
 from onceflow.operate.replay import Taken
 from onceflow.operate.schemas import decoded
 from onceflow.operate.stored_rows import StateAnswer
@@ -61,8 +62,8 @@ def print_rows(answer: StateAnswer) -> None:
         {
             "partition": row.partition,
             "key": text_of(row.key),
-            "window from": row.window and shown_moment(row.window.start_ms),
-            "to": row.window and shown_moment(row.window.end_ms),
+            "window start": row.window and shown_moment(row.window.start_ms),
+            "window end": row.window and shown_moment(row.window.end_ms),
             "value": text_of(row.value),
         }
         for row in answer.rows
@@ -139,24 +140,30 @@ def document_of_replay(
 def said_of_late(late: Late) -> Iterator[str]:
     """Yield what happens to late letters, and what to do."""
     for table, letters, fate, late_topic in late.tables:
+        records = "1 record is" if letters == 1 else f"{letters:,} records are"
         if fate is Fate.FIRES_AT_ONCE:
             yield (
-                f"{letters} are older than event time at the timers {table}: what they set for a "
-                "time that is over fires at once"
+                f"{records} older than the watermark of the timers {table}: a timer that is set "
+                "for an earlier time fires immediately"
             )
             continue
         goes = (
             f"go to {late_topic}" if late_topic else "are only counted as late, and change nothing"
         )
-        yield f"{letters} are late for windows of {table} that are closed: there they {goes}"
+        yield (
+            f"{records} late for closed windows of {table}: for those windows, late records {goes}"
+        )
     if late.tables:
-        yield "with --time now they get the present time, and count in the windows that are open"
+        yield (
+            "with --time now, the records get the current time and count in the windows that are "
+            "open"
+        )
 
 
 def print_letters(document: Mapping[str, Any]) -> None:
     """Print the letters of ``dlq list`` or ``replay``, whole: a line each, two in a terminal."""
     if document.get("total"):
-        print_text(f"{document['total']} letters, the latest last")
+        print_text(f"{counted(document['total'], 'dead-letter record')}, oldest first")
     before_error = "\n    " if wide_console().is_terminal else "  "
     for letter in document["letters"]:
         note, source = letter["replayed"], letter["source"]
@@ -167,7 +174,7 @@ def print_letters(document: Mapping[str, Any]) -> None:
             letter["agent"] or letter["sink"] or "?",
             None if letter["is_whole"] else "too large",
             letter.get("standing"),
-            note and f"sent back {shown_moment(note['unix_ms'])} by {note['by']}",
+            note and f"replayed {shown_moment(note['unix_ms'])} by {note['by']}",
         )
         told = "  ".join(on_one_line(part) for part in parts if part)
         print_text(told + before_error + on_one_line(letter["error"]))
@@ -178,9 +185,9 @@ def print_letters(document: Mapping[str, Any]) -> None:
 def print_replay(document: Mapping[str, Any], *, is_each: bool = False) -> None:
     """Print what a replay did, or would do: the letters, or how many there are of each kind."""
     if document["is_executed"]:
-        print_text(f"{document['sent']} letters were sent back")
+        print_text(f"{counted(document['sent'], 'dead-letter record')} replayed")
     else:
-        print_text(f"{document['ready']} letters would be sent back")
+        print_text(f"{counted(document['ready'], 'dead-letter record')} would be replayed")
     if is_each:
         print_letters(document)
     else:
@@ -277,4 +284,4 @@ class Shown:
                     since = row.window and f" from {shown_moment(row.window.start_ms)}"
                     self._columns(f"table {name}", text_of(row.key) + (since or ""), row.value)
             if len(rows) > limit:
-                say(f"table {name} has more than these {limit} rows")
+                say(f"table {name} has more entries; only {limit} are shown")

@@ -25,12 +25,13 @@ if TYPE_CHECKING:
     from onceflow.operate.stored_rows import StateAnswer
 
 app = typer.Typer(
-    help="Show committed rows of tables. Workers are asked if they serve rows "
-    "(http_state_token_file); else the changelog in Kafka is read. Workers may keep running; to "
-    "set or delete a row, stop them.",
+    help="Read or edit entries of state tables.\n\n'get' and 'scan' show committed entries, also "
+    "while workers are running. They query the workers if interactive queries are enabled "
+    "(http_state_token_file), and otherwise read the changelog topic. Stop all workers before "
+    "'set' or 'delete'.",
     no_args_is_help=True,
-    epilog="Exit codes: 0 ok, 1 no such key, or failure, 2 usage or configuration, 3 Kafka is not "
-    "reachable, 4 data at risk.",
+    epilog="Exit codes: 0 ok, 1 key not found or failure, 2 usage or configuration error, 3 Kafka "
+    "is not reachable, 4 data at risk.",
 )
 
 ROWS_SHOWN = 100
@@ -46,13 +47,16 @@ class Part:
     ] = None
     partition: PartitionOption = None
     changelog: Annotated[
-        bool, typer.Option("--changelog", help="Read Kafka, and ask no worker.")
+        bool,
+        typer.Option(
+            "--changelog", help="Read the changelog topic instead of querying the workers."
+        ),
     ] = False
     at_ms: Annotated[
-        int | None, moment_option("--at", "The rows of this moment, with the setting keep_past")
+        int | None, moment_option("--at", "Show the entries as of this time (requires keep_past)")
     ] = None
     limit: Annotated[
-        int, typer.Option("--limit", min=1, max=1_000_000, help="Show at most this many rows.")
+        int, typer.Option("--limit", min=1, max=1_000_000, help="Show at most this many entries.")
     ] = ROWS_SHOWN
 
 
@@ -68,7 +72,7 @@ def get(
     key: Annotated[
         str,
         typer.Argument(
-            metavar="KEY", help="The key: text, a number, or JSON such as '[\"a\", 1]'."
+            metavar="KEY", help="The key: a string, a number, or JSON such as '[\"a\", 1]'."
         ),
     ],
     broker: BrokerOption = None,
@@ -76,7 +80,8 @@ def get(
 ) -> None:
     """Show the value of a key. In a windowed table, show its value in each window.
 
-    In a set table, show the members of the set. Exit code 1: no such key.
+    In a set table, show the members of the set. The exit code is 1 if the key
+    does not exist.
 
     Example: onceflow state get shop:app totals alice
 
@@ -89,7 +94,7 @@ def get(
     asked = Question(table, key, from_ms=part.window_ms, to_ms=part.window_ms)
     answer = _show(operated_app(app_path, broker), asked, part, wish, output)
     if not answer.rows:
-        say(f"{table} has no row with the key {key!r}")
+        say(f"{table} has no entry with the key {key!r}")
         raise typer.Exit(1)
 
 
@@ -100,12 +105,12 @@ def scan(
     app_path: AppPath,
     table: TableName,
     prefix: Annotated[
-        str, typer.Option("--prefix", help="Only keys whose text begins with this.")
+        str, typer.Option("--prefix", help="Only keys that begin with this prefix.")
     ] = "",
     broker: BrokerOption = None,
     output: OutputOption = "table",
 ) -> None:
-    """Show the rows of a table, ordered by partition and key.
+    """Show the entries of a table, ordered by partition and key.
 
     Example: onceflow state scan shop:app totals --prefix al --limit 20
     """
@@ -116,7 +121,7 @@ def scan(
     asked = Question(table, prefix=prefix, from_ms=part.window_ms, to_ms=part.window_ms)
     answer = _show(operated_app(app_path, broker), asked, part, wish, output)
     if answer.is_cut:
-        say(f"there are more rows; --limit shows more than {part.limit}")
+        say(f"there are more entries; use --limit to show more than {part.limit}")
 
 
 def _show(
@@ -168,14 +173,15 @@ def set_row(
     app_path: AppPath,
     table: TableName,
     key: Key,
-    value: Annotated[str, typer.Argument(metavar="VALUE", help="The new value: JSON, or text.")],
+    value: Annotated[str, typer.Argument(metavar="VALUE", help="The new value: JSON or a string.")],
     *,
     execute: ExecuteOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Set a row of a stopped application, in a transaction; show the value before.
+    """Set a table entry in a transaction, and show its previous value.
 
-    While workers run, the command refuses with exit code 4.
+    The command is a dry run unless you pass --execute. Stop all workers first;
+    otherwise --execute changes nothing and exits with code 4.
 
     Example: onceflow state set shop:app totals alice 300 --execute
     """
@@ -193,9 +199,10 @@ def delete(
     execute: ExecuteOption = False,
     output: OutputOption = "table",
 ) -> None:
-    """Delete a row of a stopped application, in a transaction; show the value before.
+    """Delete a table entry in a transaction, and show its previous value.
 
-    While workers run, the command refuses with exit code 4.
+    The command is a dry run unless you pass --execute. Stop all workers first;
+    otherwise --execute changes nothing and exits with code 4.
 
     Example: onceflow state delete shop:app totals alice --execute
     """
@@ -228,4 +235,4 @@ def _change(
     shown = {name: None if each is None else text_of(each) for name, each in row.items()}
     print_result({**row, "is_executed": is_executed}, output, lambda _: print_table([shown]))
     if not is_executed:
-        say("nothing was changed; add --execute to do it")
+        say("dry run: nothing was changed; add --execute to apply the change")

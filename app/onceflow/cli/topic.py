@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from onceflow.operate.target import Target
 
 app = typer.Typer(
-    help="Read the committed records of topics, and send records.",
+    help="Read committed records from a topic, or send records to it.",
     no_args_is_help=True,
-    epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration, 3 Kafka is not reachable.",
+    epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration error, 3 Kafka is not reachable.",
 )
 
 RECORDS_SHOWN = 100
@@ -39,8 +39,8 @@ Names = Annotated[
     list[str],
     typer.Argument(
         metavar="[MODULE:APP] TOPIC",
-        help="The topic's name. Before it, the application whose Kafka it is on; else --broker or "
-        "ONCEFLOW_BROKER names that.",
+        help="The topic name, optionally preceded by the application whose cluster to use. Without "
+        "an application, --broker or ONCEFLOW_BROKER specifies the cluster.",
         show_default=False,
     ),
 ]
@@ -54,22 +54,24 @@ class Part(TargetOptions):
         str | None,
         typer.Option(
             "--from",
-            help=f"earliest, latest or a time: {MOMENTS}. Default: earliest; latest with --follow.",
+            help=f"Where to start: earliest, latest or a time: {MOMENTS}. Default: earliest, or "
+            "latest with --follow.",
         ),
     ] = None
-    offset: Annotated[int | None, typer.Option("--offset", min=0, help="Begin at this offset.")] = (
+    offset: Annotated[int | None, typer.Option("--offset", min=0, help="Start at this offset.")] = (
         None
     )
     partition: PartitionOption = None
     follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Go on with new records until Ctrl-C.")
+        bool, typer.Option("--follow", "-f", help="Keep printing new records until Ctrl-C.")
     ] = False
     limit: Annotated[
         int | None,
         typer.Option(
             "--limit",
             min=1,
-            help=f"End after so many records. Default: {RECORDS_SHOWN}, none with --follow.",
+            help=f"Stop after this many records. Default: {RECORDS_SHOWN}, or no limit with "
+            "--follow.",
         ),
     ] = None
 
@@ -79,7 +81,7 @@ class Part(TargetOptions):
 
         if self.offset is not None:
             if self.start is not None:
-                raise ConfigError("--from and --offset both say where to begin. Give one of them.")
+                raise ConfigError("--from cannot be combined with --offset. Use one of them.")
             return self.offset, None
         start = self.start or ("latest" if self.follow else "earliest")
         known = {"earliest": LOG_START, "latest": LOG_END}
@@ -89,7 +91,7 @@ class Part(TargetOptions):
 @app.command()
 @with_options(Part)
 def read(part: Part, names: Names, output: OutputOption = "table") -> None:
-    """Show the committed records of a topic: place, time, key and value.
+    """Print the committed records of a topic: partition:offset, timestamp, key and value.
 
     Example: onceflow topic read shop:app totals
 
@@ -110,7 +112,7 @@ def read(part: Part, names: Names, output: OutputOption = "table") -> None:
                 print_run(run, shown, output, schemas)
                 left -= len(shown)
                 if len(shown) < len(run) and part.limit is None:
-                    say(f"there are more records; --limit shows more than {limit}")
+                    say(f"there are more records; use --limit to show more than {limit}")
             if not left:
                 break
 
@@ -123,7 +125,9 @@ def send(
     *,
     file: Annotated[
         str | None,
-        typer.Option("--file", "-f", help="File with the records. Default: standard input."),
+        typer.Option(
+            "--file", "-f", help="The file to read the records from. Default: standard input."
+        ),
     ] = None,
     key: KeyField = None,
     time: TimeField = None,
@@ -131,10 +135,11 @@ def send(
 ) -> None:
     """Send records to a topic, one per line. Each line is a value, for example a JSON object.
 
-    With an application, its topics are made if they are missing, as a worker
-    would make them, and keys, and values with a schema, are written as the
-    application writes them. Lines that 'topic read -o json' or 'kcat -J' has
-    printed become the same records again.
+    If you specify an application, the command creates the topic if the
+    application declares it and it is missing. It also uses the application's
+    serializers for keys, and for values that have a schema. A line printed by
+    'topic read -o json' or 'kcat -J' is sent as a whole record, with its key,
+    timestamp and headers.
 
     Example: onceflow topic send shop:app orders --key customer --file orders.jsonl
     """
@@ -157,6 +162,6 @@ def _target(options: TargetOptions, names: list[str]) -> tuple[Target, str]:
     *apps, name = names
     if len(apps) > 1 or ":" in name:
         raise ConfigError(
-            f"{' '.join(names)} is not [MODULE:APP] TOPIC. Write it as in shop:app orders."
+            f"Expected [MODULE:APP] TOPIC, such as shop:app orders; got {' '.join(names)}."
         )
     return options.answering(apps[0] if apps else None), name

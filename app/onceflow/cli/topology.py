@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 app = typer.Typer()
 
 
-@app.command(epilog="Exit codes: 0 ok, 2 usage or configuration.")
+@app.command(epilog="Exit codes: 0 ok, 2 usage or configuration error.")
 def topology(
     app_path: AppPath,
     *,
@@ -28,20 +28,22 @@ def topology(
         bool,
         typer.Option(
             "--resources",
-            help="Show what the application needs in Kafka instead of its parts: topics, consumer "
-            "group, transactional ids and rights (ACLs).",
+            help="Show the Kafka resources that the application needs instead of its topology: "
+            "topics, consumer group, transactional ids and ACLs.",
         ),
     ] = False,
     principal: Annotated[
         str,
-        typer.Option("--principal", help="With -o commands: the Kafka user that gets the rights."),
+        typer.Option(
+            "--principal", help="With -o commands: the principal that is granted the ACLs."
+        ),
     ] = "User:onceflow",
     rules: Annotated[
         Literal["literal", "prefixed"],
         typer.Option(
             "--rules",
-            help="Rights on the application's own topics: one rule per topic (literal), or one "
-            "rule for all names that begin with the application's id and '-' (prefixed).",
+            help="ACL pattern for the internal topics: one ACL per topic (literal), or one ACL for "
+            "all names that begin with the application id and '-' (prefixed).",
         ),
     ] = "literal",
     output: Annotated[
@@ -49,16 +51,16 @@ def topology(
         typer.Option(
             "--output",
             "-o",
-            help="Output format. mermaid: a diagram of the parts. commands: calls of Kafka's own "
-            "tools that create the topics and rights.",
+            help="Output format. mermaid: a diagram of the topology. commands: the kafka-topics.sh "
+            "and kafka-acls.sh commands that create the topics and ACLs.",
         ),
     ] = "table",
 ) -> None:
-    """Show the topics, agents, tables and sinks of an application, and how they connect.
+    """Show an application's topics, agents, tables and sinks, and how they are connected.
 
-    Kafka need not run. The topics that an agent sends to are found by the
-    names in its code. With the setting keep_past, --resources also asks Kafka
-    how much that keeps.
+    The command needs no running broker. It finds an agent's output topics by
+    looking for their variable names in the agent's code. If keep_past is set,
+    --resources also queries Kafka to estimate the size of the state history.
 
     Example: onceflow topology shop:app -o mermaid
 
@@ -97,7 +99,7 @@ def _cost(app_path: str, found: Topology, keep_ms: int) -> PastCost | None:
         config = TargetOptions().answering(app_path).config
         return past_cost(config, [each.changelog for each in found.tables], keep_ms)
     except OnceflowError as error:
-        say(f"What keep_past costs is not known: {error}")
+        say(f"Cannot estimate the cost of keep_past: {error}")
         return None
 
 
@@ -115,7 +117,7 @@ def print_parts(topology: Topology) -> None:
         (
             {
                 "agent": agent.name,
-                "actors": agent.concurrency,
+                "concurrency": agent.concurrency,
                 "reads": _names(e.start for e in topology.edges if e.end == f"agent:{agent.name}"),
                 "tables": out_of(agent.name, "uses"),
                 "sends to": out_of(agent.name, "sends", "repartitions"),
@@ -166,11 +168,11 @@ def print_resources(resources: Resources) -> None:
                 "name": f"{right.name}*" if right.pattern == "prefixed" else right.name,
                 "operations": ", ".join(right.operations),
                 "needed by": right.needed_by,
-                "for": right.why,
+                "purpose": right.why,
             }
             for right in resources.rights
         ),
-        title="rights",
+        title="ACLs",
     )
     print_text(
         f"consumer group {resources.group}; transactional ids begin with "
@@ -178,9 +180,9 @@ def print_resources(resources: Resources) -> None:
     )
     if (past := resources.past) is not None:
         print_text(
-            f"keep_past, at the rate of the last hour: {past.writes:,} writes of tables are kept, "
-            f"{past.size_bytes / 1e9:,.1f} GB on each replica before compression; a restore reads "
-            f"them, which takes a worker {past.restore_s / 60:,.0f} min"
+            f"keep_past, estimated from the last hour: the changelogs retain {past.writes:,} "
+            f"table writes, or {past.size_bytes / 1e9:,.1f} GB per replica before compression; a "
+            f"worker needs {past.restore_s / 60:,.0f} min to restore them"
         )
 
 
@@ -189,9 +191,9 @@ def _print_topics(topics: Iterable[TopicNode]) -> None:
         (
             {
                 "topic": topic.name,
-                "for": ", ".join(role.replace("_", " ") for role in topic.roles),
+                "purpose": ", ".join(role.replace("_", " ") for role in topic.roles),
                 "partitions": topic.partitions,
-                "replicas": max(topic.replication_factor, 0) or "as the brokers say",
+                "replicas": max(topic.replication_factor, 0) or "broker default",
                 "settings": ", ".join(
                     f"{key}={value}" for key, value in sorted(topic.config.items())
                 ),
@@ -207,7 +209,7 @@ def _windows(table: TableNode) -> str:
         return ""
     shape = table.windows
     step = "" if shape.step_s == shape.size_s else f" every {shape.step_s:g} s"
-    kept = "for ever" if shape.expires_s is None else f"{shape.expires_s:g} s"
+    kept = "forever" if shape.expires_s is None else f"{shape.expires_s:g} s"
     return f"{shape.size_s:g} s{step}, kept {kept}"
 
 

@@ -41,8 +41,8 @@ KeyField = Annotated[
         "--key",
         "-k",
         metavar="FIELD",
-        help="Field with the record's key. A number is taken as the text that the line has; a line "
-        "without the field, or with null, is a record without a key.",
+        help="The JSON field that contains the record's key. A number is used as it is written in "
+        "the line. If the field is missing or null, the record has no key.",
     ),
 ]
 KeySeparator = Annotated[
@@ -50,8 +50,8 @@ KeySeparator = Annotated[
     typer.Option(
         "--key-separator",
         metavar="TEXT",
-        help="Each line is KEY, this text, and VALUE, as kcat -K and Kafka's console tools have "
-        "it. '\\t' is a tab.",
+        help="Read each line as KEY, this separator, and VALUE, the format of kcat -K and Kafka's "
+        "console tools. '\\t' is a tab.",
     ),
 ]
 TimeField = Annotated[
@@ -60,8 +60,9 @@ TimeField = Annotated[
         "--time",
         "-t",
         metavar="FIELD",
-        help="Field with the record's time: ISO 8601 (UTC without a zone), or seconds, ms, "
-        "microseconds or nanoseconds since 1970. Default: the present time.",
+        help="The JSON field that contains the record's timestamp: ISO 8601 (UTC if it has no time "
+        "zone), or seconds, milliseconds, microseconds or nanoseconds since 1970. Default: the "
+        "current time.",
     ),
 ]
 
@@ -73,8 +74,8 @@ def try_out(
         list[str] | None,
         typer.Argument(
             metavar="[TOPIC=]FILE",
-            help="Files with one record per line, as they would be in Kafka. Default: standard "
-            "input, also as '-'. TOPIC= is needed if the application reads several topics.",
+            help="Input files with one record value per line. Default: standard input, which '-' "
+            "also selects. TOPIC= is required if the application reads several topics.",
             show_default=False,
         ),
     ] = None,
@@ -84,11 +85,11 @@ def try_out(
     key_separator: KeySeparator = None,
     output: OutputOption = "table",
 ) -> None:
-    """Run an application on records from files or the keyboard, and show what it sends and stores.
+    """Run an application on files or standard input, without Kafka, and show its output and state.
 
-    Needs no Kafka. Nothing outside of the command changes: rows for sinks are
-    shown as well. At the end of the input, windows close and timers fire.
-    Exit code 1: some records failed.
+    The command writes nothing to Kafka or to sinks; it prints the rows for
+    sinks instead. At the end of the input, windows close and timers fire.
+    The exit code is 1 if any record failed. See app/docs/testing.md.
 
     Example: onceflow try shop:app orders.jsonl --key customer
 
@@ -115,8 +116,9 @@ def form_of(key: str | None, time: str | None, separator: str | None) -> LineFor
 
     if separator is not None and (key is not None or time is not None):
         raise ConfigError(
-            "--key-separator is for lines with their key before the value, --key and --time are "
-            "for fields of the value. Nothing was processed. Give one of them."
+            "--key-separator cannot be combined with --key or --time. No records were processed. "
+            "Use --key-separator if the key precedes the value, or --key and --time to read "
+            "fields of the value."
         )
     return LineForm(Fields(key, time), separator and separator.replace("\\t", "\t"))
 
@@ -127,13 +129,13 @@ def place_of(text: str, topics: list[str]) -> tuple[str, str]:
     if not equals or (topic not in topics and Path(text).exists()):
         if len(topics) != 1:
             raise ConfigError(
-                f"The application reads {', '.join(topics) or 'no topic'}, and {text} does not say "
-                f"which one it is for. Nothing was processed. Write {(topics or ['TOPIC'])[0]}="
-                f"{text}."
+                f"{text} does not specify a topic, and the application reads "
+                f"{', '.join(topics) or 'no topic'}. No records were processed. Use TOPIC=FILE, "
+                f"such as {(topics or ['TOPIC'])[0]}={text}."
             )
         topic, file = topics[0], text
     if file != _KEYBOARD and not Path(file).is_file():
-        raise ConfigError(f"There is no file {file}. Nothing was processed.")
+        raise ConfigError(f"There is no file {file}. No records were processed.")
     return topic, file
 
 
@@ -151,8 +153,8 @@ async def _process(trial: Trial, topic: str, file: str, shown: Shown) -> None:
         async for lines in arrivals:
             if lines[-1].number > LINES_MAX:
                 raise ConfigError(
-                    f"{file} has more than {LINES_MAX:,} lines. Run the application on a Kafka "
-                    "instead: onceflow dev starts one."
+                    f"{file} has more than {LINES_MAX:,} lines, the limit of 'onceflow try'. Run "
+                    "the application against Kafka instead; 'onceflow dev' starts a local broker."
                 )
             try:
                 await trial.process(topic, lines)
@@ -167,5 +169,5 @@ def lines_in(
     from onceflow.operate.line_records import arriving
 
     if file is None and sys.stdin.isatty():
-        say(f"Type records for {topic}, one per line. Ctrl-D ends.")
+        say(f"Type records for {topic}, one per line. Press Ctrl-D to finish.")
     return aclosing(arriving(lambda: FileIO(file or os.dup(0)), file or "the input"))

@@ -42,6 +42,7 @@ from onceflow.operate import check_rules
 from onceflow.operate.check_keys import look_at_keys
 from onceflow.operate.check_rules import About, AppFacts, CheckReport, Finding
 from onceflow.operate.dead_letters import Letter, letters_of
+from onceflow.operate.progress import counted
 from onceflow.operate.schemas import check_schemas
 from onceflow.operate.target import Target
 from onceflow.operate.topology import resources_of
@@ -61,7 +62,7 @@ async def look_at_agents(
         return list(check_agents(()))
     about = About("agents")
     if dead_letters.is_denied:
-        return [about.skipped("the dead letters may not be described")]
+        return [about.skipped("not authorized to describe the dead-letter topic")]
     every = [Partition(dead_letters.name, n) for n in range(dead_letters.partition_count)]
     try:
         found = await admin.offsets_for_times(dict.fromkeys(every, wall_ms() - _RECENT_MS))
@@ -69,7 +70,7 @@ async def look_at_agents(
         ends = await admin.last_stable_offsets(starts) if starts else {}
         letters = await asyncio.to_thread(_read, config, starts, ends)
     except OnceflowError as error:
-        return [about.skipped(f"the dead letters could not be read: {error}")]
+        return [about.skipped(f"the dead-letter topic could not be read: {error}")]
     return list(check_agents(letters))
 
 
@@ -84,7 +85,7 @@ def check_agents(letters: Iterable[Letter]) -> Iterator[Finding]:
     for by, row in rows.items():
         yield About("agents", by).warning(row.what, row.do[0].upper() + row.do[1:])
     if not rows:
-        yield About("agents").ok("none gave up a record within the last hour")
+        yield About("agents").ok("no agent dead-lettered a record in the last hour")
 
 
 def _read(
@@ -122,13 +123,16 @@ def check_disk(directory: Path, free_bytes: int, *, is_writable: bool) -> Findin
     free = f"{free_bytes / _MIB / 1024:.1f} GiB free"
     about = About("disk", str(directory))
     if not is_writable:
-        return about.failure("this user may not write there", "Correct its owner, or set datadir.")
+        return about.failure(
+            "the current user cannot write to this directory",
+            "Change the directory's owner, or set datadir.",
+        )
     if free_bytes < _FREE_FAILURE_BYTES:
         return about.failure(
-            f"{free}: a worker stops when its disk is full", "Free some, or move datadir."
+            f"{free}: a worker stops when its disk is full", "Free up disk space, or move datadir."
         )
     if free_bytes < _FREE_WARNING_BYTES:
-        return about.warning(free, "Watch it: state grows with the number of keys.")
+        return about.warning(free, "Monitor the free space: state grows with the number of keys.")
     return about.ok(free)
 
 
@@ -138,29 +142,31 @@ def check_open_files(limit: int, stores_max: int) -> Finding:
     about = About("open-files")
     if limit < needed:
         return about.warning(
-            f"{limit} files may be open, and a worker that owns all {stores_max} partitions with "
-            f"tables may need {needed}",
-            f"Raise it: ulimit -n {needed}, or LimitNOFILE= of the service.",
+            f"the open-file limit is {limit}, but a worker that owns every partition "
+            f"({counted(stores_max, 'state store')}) may need {needed}",
+            f"Raise the limit with ulimit -n {needed}, or with LimitNOFILE= in the systemd unit.",
         )
-    return about.ok(f"{limit} may be open, {needed} may be needed")
+    return about.ok(f"the limit is {limit}; a worker needs up to {needed}")
 
 
 def check_http(settings: Settings, *, is_free: bool) -> Finding:
     address = settings.http_address
     if address is None:
         return About("http").warning(
-            "it is off: no metrics and no probes", "Set http (ONCEFLOW_HTTP) to serve them."
+            "the HTTP server is disabled, so there are no metrics and no health probes",
+            "Set http (ONCEFLOW_HTTP) to enable it.",
         )
     where = host_port(address.host, address.port)
     about = About("http", where)
     if is_free:
-        return about.ok("free")
+        return about.ok("the port is free")
     if settings.is_explicit("http"):
         return about.warning(
-            "taken: by a worker that runs already, or by something else; then no worker can start",
-            "See who listens there (ss -ltnp), or set another ONCEFLOW_HTTP.",
+            "the port is in use, by a running worker or another process; a new worker cannot "
+            "start on it",
+            "Find the process with 'ss -ltnp', or set ONCEFLOW_HTTP to another address.",
         )
-    return about.ok("taken, so that a worker takes the next free port")
+    return about.ok("the port is in use; a worker will use the next free port")
 
 
 async def check_group(settings: Settings, timeout_s: float) -> Finding:
@@ -168,7 +174,7 @@ async def check_group(settings: Settings, timeout_s: float) -> Finding:
     options = client_options(settings, timeout_s)
     if options is None:
         return About("coordinator").ok(
-            "none is named: if a sink needs one, 'onceflow worker' hosts a group of one"
+            "not configured; if a sink needs a coordinator, 'onceflow worker' runs a single node"
         )
     where = settings.coordinator or ""
     about = About("coordinator", where)
@@ -178,32 +184,36 @@ async def check_group(settings: Settings, timeout_s: float) -> Finding:
     except OnceflowError as error:
         return about.failure(
             str(error),
-            "See 'onceflow meta status'; workers go on without it, but nobody records what is in "
-            "doubt.",
+            "Run 'onceflow meta status'. Workers continue without the coordinator, but in-doubt "
+            "transactions are not recorded.",
         )
     if total:
         return about.warning(
-            f"it answers; {total} times somebody told the opposite of a recorded decision, the "
-            f"last time {alarms[-1].by if alarms else 'long ago'}",
-            "See 'onceflow txn list -o json'.",
+            f"reachable, but {counted(total, 'report')} contradicted a recorded commit or abort "
+            f"decision; the last came from {alarms[-1].by if alarms else 'an unknown sender'}",
+            "Run 'onceflow txn list -o json' for details.",
         )
-    return about.ok("a majority answers")
+    return about.ok("a majority of the nodes is available")
 
 
 async def _open_sink(sink: Any, called: str, scope: Scope, timeout_s: float) -> Finding:
     """Open a sink as a worker does when it starts. This creates its tables if they are missing."""
     about = About("sinks", sink.name)
     if isinstance(sink, Files):
-        return about.skipped("it is opened by workers only: opening begins to roll", "")
+        return about.skipped(
+            "only workers open a file sink, because opening it starts rolling its files", ""
+        )
     try:
         async with asyncio.timeout(timeout_s):
             await asyncio.to_thread(sink.open, scope)
     except TimeoutError:
-        return about.failure(f"no answer within {timeout_s:g} s", "See that its system runs.")
+        return about.failure(
+            f"no response within {timeout_s:g} s", "Check that the sink's database is running."
+        )
     except OnceflowError as error:
         return about.of_error(error)
     await asyncio.to_thread(sink.close)
-    return about.ok(f"{called}: opened and closed as a worker does")
+    return about.ok(f"{called}: opened and closed successfully")
 
 
 def skip_sinks(sinks: Iterable[SinkNode], why: str) -> Iterator[Finding]:
@@ -247,7 +257,7 @@ class _Checking:
                 cluster = await examining.examine_cluster(admin)
             except OnceflowError as error:
                 self.findings.append(check_rules.check_unreachable(error))
-                self.findings.append(About("brokers").skipped("Kafka has to answer first"))
+                self.findings.append(About("brokers").skipped("requires a Kafka connection"))
             else:
                 cluster_id = cluster.cluster_id
                 await self._kafka(admin, cluster)
@@ -327,7 +337,7 @@ class _Checking:
     async def _transactions(self, admin: Admin, cluster: ClusterFacts) -> None:
         if Attempt.TRANSACTION not in self.attempts:
             self.findings += [
-                About("transactions").skipped("not tried (--no-probe)"),
+                About("transactions").skipped("not tested (--no-probe)"),
                 About("clock").skipped("not compared (--no-probe)"),
             ]
             return
@@ -347,8 +357,7 @@ class _Checking:
             if topic is not None:
                 await self._remove_topic(admin, topic)
         self.traces.append(
-            f"transactional id {prefix}.{name}: Kafka forgets it after "
-            "transactional.id.expiration.ms"
+            f"transactional id {prefix}.{name}: expires after transactional.id.expiration.ms"
         )
         self.findings += check_rules.check_probe(outcome, f"{prefix}.")
         # A time that we wrote ourselves says nothing of the broker's clock.
@@ -364,7 +373,11 @@ class _Checking:
             The name, and whether the broker sets the timestamps. Some brokers refuse to do so.
         """
         may_delete = (cluster.settings or {}).get("delete.topic.enable") != "false"
-        why = None if may_delete else "delete.topic.enable is off, so it would stay"
+        why = (
+            None
+            if may_delete
+            else "delete.topic.enable is false, so the topic could not be deleted again"
+        )
         for config in ({"message.timestamp.type": "LogAppendTime"}, {}) if why is None else ():
             kept = {**config, "retention.ms": "3600000"}
             try:
@@ -377,9 +390,9 @@ class _Checking:
                 return name, bool(config)
         self.findings.append(
             About("probe").warning(
-                f"no topic could be made for it, so that only the begin of a transaction was "
-                f"tried: {why}",
-                "Where topics are made by others this is as it should be.",
+                "the test topic was not created, so only the start of a transaction was tested: "
+                f"{why}",
+                "This is expected if only administrators may create topics.",
             )
         )
         return None, False
@@ -388,11 +401,13 @@ class _Checking:
         try:
             await admin.delete_topics([name])
         except OnceflowError as error:
-            self.traces.append(f"topic {name}: made, and NOT deleted ({error}); delete it")
+            self.traces.append(
+                f"topic {name}: created, but NOT deleted ({error}); delete it manually"
+            )
             return
-        self.traces.append(f"topic {name}: made and deleted")
+        self.traces.append(f"topic {name}: created and deleted")
         self.findings.append(
-            About("probe").ok("a topic was made, written in a transaction and deleted")
+            About("probe").ok("a test topic was created, written to in a transaction, and deleted")
         )
 
     # -- this machine --
@@ -412,10 +427,10 @@ class _Checking:
         self.findings.append(await check_group(settings, self.timeout_s))
         sinks = () if self.topology is None else self.topology.sinks
         if Attempt.SINKS not in self.attempts:
-            why = "not opened: opening makes its tables where they are missing"
+            why = "not opened, because opening it creates any missing tables"
             self.findings += skip_sinks(sinks, why)
         elif cluster_id is None or self.topology is None:
-            self.findings += skip_sinks(sinks, "Kafka has to answer first")
+            self.findings += skip_sinks(sinks, "requires a Kafka connection")
         else:
             scope = Scope.of(cluster_id, self.topology.app)
             called = {sink.name: sink.called for sink in sinks}

@@ -40,13 +40,15 @@ async def look_at_keys(
     }
     warnings = [
         About("keys", topic).warning(
-            f"{key} lies in partition {number}, where neither Java's producers nor onceflow would "
-            f"put it, but in {chosen}: with state, what belongs together is split",
+            f"{key} is in partition {number}, but the Java producer and onceflow would put it in "
+            f"partition {chosen}: the state of one key can be split across partitions",
             OTHER_PRODUCER[0].upper() + OTHER_PRODUCER[1:] + ".",
         )
         for topic, (number, key, chosen) in found.items()
     ]
-    return warnings or [About("keys").ok("the newest records lie where their keys belong")]
+    return warnings or [
+        About("keys").ok("the newest records are in the partitions that their keys hash to")
+    ]
 
 
 def _newest(config: ClientConfig, starts: Mapping[Partition, int]) -> list[Run]:

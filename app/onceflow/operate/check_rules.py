@@ -23,6 +23,7 @@ from onceflow.kafka.examining import ClusterFacts, ProbeOutcome, TopicFacts
 from onceflow.kafka.membership import TOO_OLD, TOO_OLD_ACTION, lets_others_join
 from onceflow.kafka.queries import OFFSETS
 from onceflow.observe.redaction import redact_text
+from onceflow.operate.progress import counted
 from onceflow.operate.topology import NeededBy, Resources, ResourceType
 from onceflow.settings import GroupProtocol, Settings
 
@@ -72,7 +73,11 @@ class About(NamedTuple):
     def of_error(self, error: Exception) -> Finding:
         """Return an error as a finding. The message of the error says what to do."""
         is_ours = isinstance(error, ConfigError)
-        action = "Correct it as it says." if is_ours else "Mend that, ask again."
+        action = (
+            "Fix the configuration as the message describes."
+            if is_ours
+            else "Fix the cause, then run the check again."
+        )
         return self.failure(redact_text(str(error)), action)
 
 
@@ -140,11 +145,11 @@ def check_versions(versions: Mapping[int, int]) -> Finding:
     """
     about = About("version")
     if not versions:
-        return about.skipped("the client library did not tell what the brokers understand")
+        return about.skipped("the client library did not report the brokers' API versions")
     if any(versions.get(request, 0) < least for request, least in _LEAST.items()):
         return about.failure(
-            "the brokers are older than Kafka 2.8: stable offsets or topic ids are missing, on "
-            "which exactly-once depends",
+            "the brokers are older than Kafka 2.8: they lack stable offsets or topic ids, which "
+            "exactly-once processing requires",
             "Upgrade the brokers.",
         )
     if versions.get(_END_TXN, 0) >= 5 and _GROUP_HEARTBEAT in versions:  # noqa: PLR2004
@@ -168,8 +173,8 @@ def check_settings(cluster: ClusterFacts, settings: Settings) -> Iterator[Findin
     broker = cluster.settings
     if broker is None:
         yield About("broker-settings").skipped(
-            "the brokers' settings may not be described",
-            "Give DESCRIBE_CONFIGS on the cluster to who runs this command.",
+            "not authorized to describe the brokers' configuration",
+            "Grant DESCRIBE_CONFIGS on the cluster to the principal that runs this command.",
         )
         return
     for check, name, compare in (
@@ -181,15 +186,16 @@ def check_settings(cluster: ClusterFacts, settings: Settings) -> Iterator[Findin
             yield compare(About(check), broker, settings)
         else:  # as in some services
             yield About(check).skipped(
-                f"the brokers do not tell their {name}",
-                "Look it up in the documentation of your service.",
+                f"the brokers do not report {name}",
+                "Look it up in the documentation of your Kafka service.",
             )
     if settings.group_protocol is GroupProtocol.CONSUMER:
         protocols = broker.get("group.coordinator.rebalance.protocols", "classic")
         if "consumer" not in protocols.split(","):
             yield About("group-protocol").failure(
-                f"group_protocol is consumer, and the brokers have {protocols}",
-                "Set group_protocol=classic, or group.coordinator.rebalance.protocols.",
+                f"group_protocol is consumer, but the brokers enable only {protocols}",
+                "Set group_protocol=classic, or add consumer to the brokers' "
+                "group.coordinator.rebalance.protocols.",
             )
 
 
@@ -197,9 +203,10 @@ def _transaction_timeout(about: About, broker: Mapping[str, str], settings: Sett
     ours, most = settings.transaction_timeout_ms, int(broker["transaction.max.timeout.ms"])
     if ours > most:
         return about.failure(
-            f"transactions ask for {ours} ms, and the brokers allow {most} ms "
+            f"the transaction timeout is {ours} ms, but the brokers allow at most {most} ms "
             "(transaction.max.timeout.ms): no worker can start",
-            "Lower record_bound_s, whose double it is, or raise the brokers' bound.",
+            "Lower record_bound_s (the transaction timeout is twice its value), or raise "
+            "transaction.max.timeout.ms on the brokers.",
         )
     return about.ok(f"{ours} ms; the brokers allow {most} ms")
 
@@ -210,9 +217,9 @@ def _session_timeout(about: About, broker: Mapping[str, str], settings: Settings
     most = int(broker["group.max.session.timeout.ms"])
     if not least <= ours <= most:
         return about.failure(
-            f"session_timeout_ms is {ours}, and the brokers allow {least} to {most}: no worker "
-            "can join",
-            "Set session_timeout_ms between them.",
+            f"session_timeout_ms is {ours}, but the brokers allow {least} to {most}: no worker "
+            "can join the consumer group",
+            "Set session_timeout_ms within that range.",
         )
     return about.ok(f"{ours} ms; the brokers allow {least} to {most} ms")
 
@@ -223,12 +230,17 @@ def _offsets_retention(about: About, broker: Mapping[str, str], _settings: Setti
     days = minutes / 1_440
     if days < 1:
         return about.warning(
-            f"the brokers forget the offsets of a group without members after {minutes} min: an "
-            "application that was stopped goes on all the same, but one whose workers were killed "
-            "while records flowed, and that stays away for longer, has to be told where (exit 4)",
+            f"the brokers delete the offsets of an empty consumer group after {minutes} min. "
+            "After a longer outage, an application that was shut down gracefully resumes from its "
+            "offset backup, but one whose workers were killed while processing exits with code 4 "
+            "until its offsets are set",
             "Raise offsets.retention.minutes above the longest outage.",
         )
-    return about.ok(f"kept for {days:g} days after the last worker left")
+    return about.ok(f"offsets are kept for {_days(days)} after the last worker leaves the group")
+
+
+def _days(days: float) -> str:
+    return "1 day" if days == 1 else f"{days:g} days"
 
 
 def check_poll_interval(settings: Settings) -> Finding:
@@ -239,16 +251,16 @@ def check_poll_interval(settings: Settings) -> Finding:
     if is_classic and interval_ms < settings.session_timeout_ms:
         return about.failure(
             f"kafka.max.poll.interval.ms is {interval_ms}, below session_timeout_ms "
-            f"({settings.session_timeout_ms}): the client refuses to start",
-            "Leave kafka.max.poll.interval.ms out, or raise it above the session timeout.",
+            f"({settings.session_timeout_ms}): the Kafka client will not start",
+            "Remove kafka.max.poll.interval.ms, or raise it above the session timeout.",
         )
     if interval_ms <= bound_ms:
         return about.failure(
-            f"kafka.max.poll.interval.ms is {interval_ms}, and a record may take {bound_ms} ms "
-            "(record_bound_s): a slow record would throw its worker out of the group",
-            "Raise the one or lower the other.",
+            f"kafka.max.poll.interval.ms is {interval_ms}, but a record may take {bound_ms} ms "
+            "(record_bound_s): a slow record would get its worker removed from the consumer group",
+            "Raise kafka.max.poll.interval.ms, or lower record_bound_s.",
         )
-    return about.ok(f"{interval_ms} ms; a record may take {bound_ms} ms")
+    return about.ok(f"{interval_ms} ms; the processing timeout is {bound_ms} ms")
 
 
 def check_internal(
@@ -258,9 +270,9 @@ def check_internal(
     for name in INTERNAL_TOPICS:
         topic, about = topics.get(name), About("replication", name)
         if topic is None:
-            yield about.skipped("Kafka makes it with the first use")
+            yield about.skipped("the topic does not exist yet; Kafka creates it on first use")
         elif topic.is_denied:
-            yield about.skipped("it may not be described")
+            yield about.skipped("not authorized to describe the topic")
         else:
             yield check_replication(topic, configs.get(name))
 
@@ -271,70 +283,74 @@ def check_replication(topic: TopicFacts, config: Mapping[str, str] | None) -> Fi
     about = About("replication", name)
     if topic.leaderless:
         return about.failure(
-            f"partitions {_numbers(topic.leaderless)} have no leader: nothing can be read or "
-            "written there",
-            "Bring their brokers back.",
+            f"no leader for {_numbers(topic.leaderless)}: reads and writes fail there",
+            "Restart the brokers that host the replicas.",
         )
+    copies = counted(replicas, "replica")
     in_sync = int((config or {}).get("min.insync.replicas", 1))
     if in_sync > replicas:
         return about.failure(
-            f"min.insync.replicas is {in_sync} with {replicas} replicas: every write is refused",
+            f"min.insync.replicas is {in_sync} with only {copies}: every write is rejected",
             "Lower min.insync.replicas, or add replicas.",
         )
     if (config or {}).get("unclean.leader.election.enable") == "true":
         return about.warning(
-            "unclean.leader.election.enable is on: after failures a replica that lacks "
-            "acknowledged records may lead, and they are lost",
-            "Switch it off.",
+            "unclean.leader.election.enable is true: after a failure, an out-of-sync replica can "
+            "become the leader, and acknowledged records are lost",
+            "Set unclean.leader.election.enable=false.",
         )
     if topic.under_replicated:
         return about.warning(
-            f"partitions {_numbers(topic.under_replicated)} have replicas that are behind",
-            "See that all brokers run and keep up.",
+            f"under-replicated {_numbers(topic.under_replicated)}",
+            "Check that all brokers are running and keeping up with replication.",
         )
     if replicas < 2 or in_sync < 2:  # noqa: PLR2004 - one copy is none
         return about.warning(
-            f"{replicas} replicas, min.insync.replicas {in_sync}: the loss of one broker's disk "
-            "can lose acknowledged records",
+            f"{copies}, min.insync.replicas {in_sync}: a disk failure on one broker can lose "
+            "acknowledged records",
             "In production use 3 replicas and min.insync.replicas=2.",
         )
-    return about.ok(f"{replicas} replicas, min.insync.replicas {in_sync}")
+    return about.ok(f"{copies}, min.insync.replicas {in_sync}")
 
 
 def _numbers(numbers: tuple[int, ...]) -> str:
-    return ", ".join(map(str, numbers))
+    return ("partition " if len(numbers) == 1 else "partitions ") + ", ".join(map(str, numbers))
 
 
 def check_probe(outcome: ProbeOutcome, what: str) -> Iterator[Finding]:
     """Report the result of the test transaction."""
     about = About("transactions")
     if outcome.error is not None and outcome.failed_at is not None:
-        message = f"a transaction fails at its {outcome.failed_at.value}: {outcome.error}"
+        message = (
+            f"the test transaction failed at the {outcome.failed_at.value} step: {outcome.error}"
+        )
         yield about.failure(
             message,
-            f"Give WRITE and DESCRIBE on the transactional ids that begin with {what}; see that "
-            "the brokers of __transaction_state run.",
+            f"Grant WRITE and DESCRIBE on the transactional ids with the prefix {what!r}, and "
+            "check that the brokers that host __transaction_state are running.",
         )
         return
     took = ", ".join(f"{step.value} {s * 1000:.0f} ms" for step, s in outcome.took_s.items())
-    yield about.ok(f"tried for real: {took}")
+    yield about.ok(f"test succeeded: {took}")
 
 
 def check_clock(outcome: ProbeOutcome) -> Finding:
     """Compare the clocks of this machine and of a broker."""
     about = About("clock")
     if outcome.skew_s is None:
-        return about.skipped("no record was written whose time could be compared")
+        return about.skipped("no test record with a broker timestamp was written")
     by_s, unsure_s = abs(outcome.skew_s), outcome.skew_error_s
     ahead = "ahead of" if outcome.skew_s > 0 else "behind"
-    shown = f"the broker's clock is {by_s:.2f} s {ahead} ours (give or take {unsure_s:.2f} s)"
+    shown = f"the broker's clock is {by_s:.2f} s {ahead} this machine's (+/- {unsure_s:.2f} s)"
     if by_s - unsure_s <= _SKEW_WARNING_S:
         return about.ok(shown)
-    action = "Let all machines follow the same time servers."
+    action = "Synchronize all machines with the same NTP servers."
     if by_s - unsure_s <= _SKEW_FAILURE_S:
-        return about.warning(f"{shown}: ages of records and times in logs mislead", action)
+        return about.warning(f"{shown}: record ages and log timestamps are misleading", action)
     return about.failure(
-        f"{shown}: brokers refuse records of the future, and windows end at wrong times", action
+        f"{shown}: brokers reject records with future timestamps, and windows close at the wrong "
+        "time",
+        action,
     )
 
 
@@ -342,7 +358,7 @@ def check_unreachable(error: Exception) -> Finding:
     """Return the finding for a Kafka that does not answer."""
     return About("kafka").failure(
         str(error),
-        "Start the brokers, or correct the address; 'onceflow kafka status' shows a local one.",
+        "Start the brokers, or fix the address. 'onceflow kafka status' shows a local cluster.",
     )
 
 
@@ -378,15 +394,16 @@ class AppFacts:
 _TO_KEEP = frozenset({TopicRole.REPARTITION, TopicRole.OUTBOX, TopicRole.DEAD_LETTER})
 """Topics whose records are needed until the application, or a person, has deleted them."""
 
-_AS_IT_CAME = "windows count records at the time of their arrival, not at their own"
+_AS_IT_CAME = "windows use each record's arrival time instead of its event time"
 _OWN_TIME = {"message.timestamp.type": "CreateTime"}
 _WRONG = {
-    "cleanup.policy": "Kafka deletes records that are still needed, or refuses those without a key",
+    "cleanup.policy": "Kafka deletes records that are still needed, or rejects records without a "
+    "key",
     "retention.ms": "Kafka deletes records that are still needed",
     "retention.bytes": "Kafka deletes records that are still needed",
     "message.timestamp.type": _AS_IT_CAME,
-    "message.timestamp.before.max.ms": "it refuses old records",
-    "message.timestamp.after.max.ms": "it refuses records that are ahead of the clock",
+    "message.timestamp.before.max.ms": "the topic rejects old records",
+    "message.timestamp.after.max.ms": "the topic rejects records with future timestamps",
 }
 """What happens if a topic of ours has other settings than a worker would give it."""
 
@@ -419,13 +436,15 @@ def _topic(facts: AppFacts, topic: TopicNode) -> Iterator[Finding]:
     about = About("topics", topic.name)
     if is_counted and found.partition_count != topic.partitions:
         yield about.failure(
-            f"it has {found.partition_count} partitions, and {topic.partitions} are needed: "
-            "workers refuse to start, because keys would land elsewhere",
-            "Let what it belongs to (a table, a group_by() or a sink) have "
-            f"{found.partition_count} partitions, or another name, under which it begins empty.",
+            f"the topic has {counted(found.partition_count, 'partition')}, but the application "
+            f"needs {topic.partitions}: workers will not start, because keys would map to "
+            "different partitions",
+            "Configure the table, group_by() or sink that uses the topic with "
+            f"{counted(found.partition_count, 'partition')}, or rename it, in which case it "
+            "starts empty.",
         )
         return
-    yield about.ok(f"{found.partition_count} partitions")
+    yield about.ok(f"{counted(found.partition_count, 'partition')}")
     yield check_replication(found, facts.configs.get(topic.name))
 
 
@@ -439,7 +458,7 @@ def _own_settings(facts: AppFacts, topic: TopicNode) -> Iterator[Finding]:
         has = ", ".join(f"{name}={config[name]}" for name in wrong)
         follows = "; ".join(dict.fromkeys(_WRONG[name] for name in wrong))
         yield About("topic-settings", topic.name).failure(
-            f"it has {has}: {follows}", _alter(topic.name, wrong)
+            f"the topic has {has}: {follows}", _alter(topic.name, wrong)
         )
 
 
@@ -454,15 +473,15 @@ def _missing(facts: AppFacts, topic: TopicNode) -> Finding:
     about = About("topics", topic.name)
     if not facts.may_make_topics:
         return about.failure(
-            "it does not exist, and topic_allow_declare is off",
-            f"Create it; '{_MAKE_TOPICS}' prints how.",
+            "the topic does not exist, and topic_allow_declare is off",
+            f"Create the topic; '{_MAKE_TOPICS}' prints the command.",
         )
     if topic.name in facts.forbidden:
         return about.warning(
-            "it does not exist, and we may not make it",
-            f"Create it, or give CREATE on it; '{_MAKE_TOPICS}' prints how.",
+            "the topic does not exist, and this principal is not authorized to create it",
+            f"Create the topic, or grant CREATE on it; '{_MAKE_TOPICS}' prints the commands.",
         )
-    return about.ok(f"a worker makes it, with {topic.partitions} partitions")
+    return about.ok(f"a worker will create the topic with {counted(topic.partitions, 'partition')}")
 
 
 def _partitions(facts: AppFacts, name: str) -> int:
@@ -481,45 +500,45 @@ def _copartitioning(facts: AppFacts, table: TableNode) -> Finding:
     if wrong and len(wrong) == len(sources):
         names = ", ".join(f"{name} has {count}" for name, count in sorted(wrong.items()))
         exists = table.changelog in facts.topics
-        anew = " and another name, since its changelog exists" if exists else ""
+        anew = " and rename it, because its changelog already exists" if exists else ""
         return about.failure(
-            f"the table has {table.partitions} partitions, and {names}: a key's state would be on "
-            "another worker than its records",
-            f"Give the table partitions= as many as its source has{anew}, or repartition the "
-            f"stream: group_by(..., partitions={table.partitions}).",
+            f"the table has {counted(table.partitions, 'partition')}, but {names}: a key's state "
+            "and its records would be on different workers",
+            f"Set the table's partitions= to the partition count of its input{anew}; or "
+            f"repartition the stream with group_by(..., partitions={table.partitions}).",
         )
-    return about.ok(f"{table.partitions} partitions, as its sources")
+    return about.ok(f"{counted(table.partitions, 'partition')}, the same as its input")
 
 
 def _changelog(facts: AppFacts, table: TableNode) -> Finding:
     name = table.changelog
     about = About("changelog", name)
     if name not in facts.topics:
-        return about.ok("a worker makes it")
+        return about.ok("a worker will create the topic")
     config = facts.configs.get(name)
     if config is None:
-        return about.skipped("its settings may not be described")
+        return about.skipped("not authorized to describe the topic's configuration")
     policies = set(config.get("cleanup.policy", "delete").split(","))
     cuts_off = {config.get("retention.ms", "-1"), config.get("retention.bytes", "-1")} != {"-1"}
     wanted = OUTBOX_CONFIG if table.is_log_of_operations else {"cleanup.policy": "compact"}
     if table.is_log_of_operations and "compact" in policies:
         return about.failure(
-            "it is compacted, and is a log of operations of which each one counts: members of the "
-            "set are lost or come back",
+            "the topic is compacted, but a set table needs every operation in its changelog: "
+            "after a restore, members can be missing or reappear",
             _alter(name, wanted),
         )
     if "delete" in policies and cuts_off:
         return about.warning(
-            "Kafka deletes rows from it by age or size that the table still has: the next restore "
-            "would lose them",
+            "retention deletes entries, by age or size, that the table still contains: the next "
+            "restore would lose them",
             _alter(name, wanted),
         )
     kept_ms = int(config.get("delete.retention.ms", _DAY_MS))
     if "compact" in policies and kept_ms < _TOMBSTONES_LEAST_MS:
         return about.warning(
-            f"delete.retention.ms is {kept_ms}: a store that was away for half of that is "
-            "restored from the beginning",
-            "Raise delete.retention.ms to a day.",
+            f"delete.retention.ms is {kept_ms}: a state store that has been offline for half of "
+            "that time needs a full restore",
+            f"Raise delete.retention.ms to one day ({_DAY_MS}).",
         )
     return about.ok(f"cleanup.policy {','.join(sorted(policies))}")
 
@@ -534,16 +553,18 @@ def _window_sources(facts: AppFacts, table: TableNode) -> Iterator[Finding]:
         times = (facts.configs.get(source) or {}).get("message.timestamp.type")
         if times == "LogAppendTime" and source not in own | facts.timed:
             yield About("event-time", source).warning(
-                f"it has message.timestamp.type=LogAppendTime: {_AS_IT_CAME}",
-                f"If their own time counts, name its field: app.topic({source!r}, time=...). If "
-                f"producers know it: {_alter(source, _OWN_TIME)}",
+                f"the topic has message.timestamp.type=LogAppendTime: {_AS_IT_CAME}",
+                f"To use event time, specify the field that contains it: app.topic({source!r}, "
+                "time=...). Or, if producers set it as the record timestamp: "
+                f"{_alter(source, _OWN_TIME)}",
             )
         kept_ms = _kept_ms(facts, source)
         if kept_ms is not None and kept_ms < needed_s * 1000:
             yield About("retention", source).warning(
-                f"it keeps records for {kept_ms / 1000:g} s, and a window of {table.name} takes "
-                f"{needed_s:g} s: what is deleted cannot be counted again, nor read late",
-                "Raise retention.ms of the topic above it.",
+                f"the topic retains records for {kept_ms / 1000:g} s, but a window of "
+                f"{table.name} is kept for {needed_s:g} s: deleted records cannot be reprocessed, "
+                "or read by a worker that lags behind",
+                f"Raise the topic's retention.ms above {needed_s:g} s.",
             )
 
 
@@ -560,21 +581,21 @@ def _source_retention(facts: AppFacts, name: str) -> Iterator[Finding]:
     about = About("retention", name)
     if "compact" in config.get("cleanup.policy", "delete").split(","):
         yield about.warning(
-            "it is compacted: records that a later one of their key replaced before they were read "
-            "are never seen",
-            "Use cleanup.policy=delete if every record counts, with retention.ms=-1 if a table "
-            "follows it.",
+            "the topic is compacted: a record is never processed if compaction removes it before "
+            "it is read",
+            "Use cleanup.policy=delete if every record matters, with retention.ms=-1 if a table "
+            "is materialized from the topic.",
         )
         return
     kept_ms = _kept_ms(facts, name)
     if kept_ms is not None and kept_ms < _DAY_MS:
         yield about.warning(
-            f"it keeps records for {kept_ms / 1000:g} s: an application that is stopped for longer "
-            "loses records",
-            "Raise retention.ms above the longest stop.",
+            f"the topic retains records for {kept_ms / 1000:g} s: an application that is stopped "
+            "for longer loses records",
+            "Raise retention.ms above the longest expected outage.",
         )
         return
-    kept = "for ever" if kept_ms is None else f"for {kept_ms / _DAY_MS:g} days"
+    kept = "forever" if kept_ms is None else f"for {_days(kept_ms / _DAY_MS)}"
     yield about.ok(f"records are kept {kept}")
 
 
@@ -585,19 +606,20 @@ def _changes_retention(facts: AppFacts, name: str, followers: list[TableNode]) -
     about = About("retention", name)
     if kept_ms is not None:
         return about.warning(
-            f"{tables} follows it, and it keeps records for {kept_ms / 1000:g} s: what changed "
-            "last before that is missing in a new table, and after a reset",
-            "Use cleanup.policy=compact, or retention.ms=-1 if others need every record.",
+            f"the topic is materialized into {tables}, but retains records for only "
+            f"{kept_ms / 1000:g} s: keys that were last updated before then are missing from a "
+            "new table, and after a reset",
+            "Use cleanup.policy=compact, or retention.ms=-1 if other consumers need every record.",
         )
     history_ms = round(max([each.history_s or 0 for each in followers]) * 1000)
     is_compacted = "compact" in config.get("cleanup.policy", "delete").split(",")
     if is_compacted and int(config.get("min.compaction.lag.ms", 0)) < history_ms:
         return about.warning(
-            f"it is compacted, and {tables} has a history: earlier values may be gone before they "
-            "are read",
+            f"the topic is compacted, but feeds a versioned table ({tables}): compaction may "
+            "remove earlier values before they are read",
             f"Set min.compaction.lag.ms to at least {history_ms}.",
         )
-    return about.ok(f"{tables} finds the latest values in it")
+    return about.ok(f"the topic retains the latest value of each key for {tables}")
 
 
 def _kept_ms(facts: AppFacts, name: str) -> int | None:
@@ -610,14 +632,14 @@ def _kept_ms(facts: AppFacts, name: str) -> int | None:
 
 
 def _rights(facts: AppFacts) -> Finding:
-    action = "Give them; 'onceflow topology MODULE:APP -o commands' prints how."
+    action = "Grant the ACLs; 'onceflow topology MODULE:APP -o commands' prints the commands."
     about = About("rights")
     if lacking := _lacking(facts, NeededBy.WORKERS):
-        return about.failure(f"we lack {lacking}", action)
+        return about.failure(f"missing ACLs: {lacking}", action)
     if lacking := _lacking(facts, NeededBy.COMMANDS):
-        message = f"'onceflow dlq' cannot do all of its work: we lack {lacking}"
-        return about.warning(message, f"{action} Workers do without them.")
-    return about.ok("on topics and group as needed, as far as they exist")
+        message = f"'onceflow dlq' is missing ACLs: {lacking}"
+        return about.warning(message, f"{action} Workers do not need these ACLs.")
+    return about.ok("the ACLs on the existing topics and the consumer group are sufficient")
 
 
 def _lacking(facts: AppFacts, user: NeededBy) -> str:
@@ -640,6 +662,8 @@ def _group(facts: AppFacts) -> Finding:
     members, state = facts.group.members, facts.group.state.replace("_", " ")
     about = About("group")
     if not members:
-        return about.ok(f"{facts.topology.app} is {state}, no worker is in it")
+        return about.ok(f"{facts.topology.app} is {state} and has no members")
     hosts = ", ".join(sorted({each.host for each in members}))
-    return about.ok(f"{facts.topology.app} is {state}, {len(members)} members from {hosts}")
+    return about.ok(
+        f"{facts.topology.app} is {state}, {counted(len(members), 'member')} from {hosts}"
+    )

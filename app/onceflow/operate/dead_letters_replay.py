@@ -131,9 +131,9 @@ async def ensure_notes(app: Any, box: LetterBox) -> LetterBox:
         return box
     if not app.conf.topic_allow_declare:
         raise TopologyError(
-            f"The topic {box.replayed_topic} does not exist, which notes what was sent back, and "
-            "topic_allow_declare is off. Nothing was sent. Make it with one partition and "
-            "cleanup.policy=compact."
+            f"The topic {box.replayed_topic}, which tracks replayed dead-letter records, does not "
+            "exist, and topic_allow_declare is off. Nothing was sent. Create it with one "
+            "partition and cleanup.policy=compact."
         )
     with closing(Admin(box.config)) as admin:
         await admin.create_topic(

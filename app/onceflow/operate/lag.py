@@ -140,15 +140,18 @@ def report_of(
 
 
 _REFUSALS = {
-    LagState.OUT_OF_LOG: "the committed offset of {} is not in the log: records are gone before "
-    "they were processed, or the topic is another one. Workers refuse to go on there. Find out "
-    "what happened, then set the offsets knowingly with 'onceflow reset'.",
-    LagState.NOT_OURS: "what was committed for {} is not accepted by workers of this version: "
-    "another program commits offsets of the group, a newer version did, or a reset was "
-    "interrupted. 'onceflow reset' without --execute says which; run an interrupted one again.",
+    LagState.OUT_OF_LOG: "The committed offset of {} is not in the log: records were deleted "
+    "before they were processed, or the topic was recreated. Workers will not resume from this "
+    "offset. Find the cause, then set the offsets with 'onceflow reset'. See "
+    "app/docs/troubleshooting.md.",
+    LagState.NOT_OURS: "Workers of this version do not accept the committed offset of {}: it was "
+    "committed by another program, a newer onceflow release or an interrupted reset. 'onceflow "
+    "reset' without --execute shows which. If a reset was interrupted, run it again. See "
+    "app/docs/troubleshooting.md.",
     LagState.UNKNOWN: "Kafka has deleted the committed offsets of {}, and the last worker was "
-    "killed while records flowed: it came at least as far as is shown. Workers refuse to go on "
-    "there, and say with which command they do.",
+    "killed while it was processing records. It had reached at least the offsets shown. Workers "
+    "will not resume from there; their error message gives the command that lets them continue. "
+    "See app/docs/troubleshooting.md.",
 }
 
 
@@ -157,8 +160,9 @@ def refuse(report: LagReport) -> None:
     states = {each.state for each in report.partitions}
     if report.group_state == ABSENT and states <= {LagState.NOT_STARTED}:
         raise OnceflowError(
-            f"{report.app} never ran on this Kafka: there is no consumer group and no committed "
-            "offset of that name. Start it with 'onceflow worker', or correct its name or --broker."
+            f"{report.app} has never run on this cluster: there is no consumer group and no "
+            "committed offset with that id. Start it with 'onceflow worker', or check the "
+            "application id and --broker."
         )
     for state, why in _REFUSALS.items():
         if state in states:

@@ -66,7 +66,7 @@ def lines_of(source: RawIOBase, name: str) -> Iterator[list[Line]]:
         if begun.tell() + len(rest) > _LINE_BYTES_MAX:
             raise ConfigError(
                 f"Line {number + len(texts) + 1} of {name} is longer than {_LINE_BYTES_MAX:,} "
-                "characters. What came before is done. Write one record per line."
+                "characters. The preceding lines were processed. Write one record per line."
             )
         begun.write(rest)
         if not is_open:
@@ -77,8 +77,8 @@ def lines_of(source: RawIOBase, name: str) -> Iterator[list[Line]]:
                 if found:
                     yield found
                 raise ConfigError(
-                    f"Line {number} of {name} is not {encoding.upper()}. The lines before it are "
-                    "done. Save it as UTF-8."
+                    f"Line {number} of {name} is not valid {encoding.upper()}. The preceding "
+                    "lines were processed. Save the input as UTF-8."
                 )
             line = text[:-1] if text[-1:] == "\r" else text
             if line.strip(" "):  # Tabs alone are columns without values.
@@ -101,7 +101,9 @@ def _opened(opening: Callable[[], FileIO], name: str) -> FileIO:
     try:
         return opening()
     except OSError as error:
-        raise ConfigError(f"{name} cannot be read: {error.strerror}. Give another file.") from error
+        raise ConfigError(
+            f"{name} cannot be read: {error.strerror}. Check the path and its permissions."
+        ) from error
 
 
 async def arriving(opening: Callable[[], FileIO], name: str) -> AsyncGenerator[list[Line]]:
@@ -155,9 +157,9 @@ class Fields:
         try:
             value = read_json(line.text)
         except ValueError as error:
-            raise unfit(line, f"is no JSON: {error}") from error
+            raise unfit(line, f"is not valid JSON: {error}") from error
         if not isinstance(value, dict):
-            raise unfit(line, "is no JSON object")
+            raise unfit(line, "is not a JSON object")
         found = cast("dict[str, Any]", value)
         self._had_key = self._had_key or self._key in found
         for name in (None if self._had_key else self._key, self._time):
@@ -169,7 +171,9 @@ class Fields:
     def _key_in(self, line: Line, found: dict[str, Any]) -> Any:
         key = None if self._key is None else found.get(self._key)
         if isinstance(key, str) and utf8(key) != key.encode(errors="ignore"):
-            raise unfit(line, f"has half of a character in {self._key!r}, which is no key")
+            raise unfit(
+                line, f"has an invalid key in {self._key!r}: it contains an unpaired surrogate"
+            )
         return key
 
     def _time_in(self, line: Line, found: dict[str, Any]) -> float | None:
@@ -180,16 +184,16 @@ class Fields:
         except ValueError as error:
             raise unfit(
                 line,
-                f"has no time in {self._time!r}: {error}",
-                "Write times as in 2026-01-31T15:00:00Z, or as seconds, ms, microseconds or "
-                "nanoseconds since 1970",
+                f"has no valid timestamp in {self._time!r}: {error}",
+                "Use ISO 8601, such as 2026-01-31T15:00:00Z, or seconds, milliseconds, "
+                "microseconds or nanoseconds since 1970",
             ) from error
 
 
 def unfit(line: Line, why: str, remedy: str = "Write one JSON object per line") -> ConfigError:
     """Return the error for a line that cannot become a record."""
     return ConfigError(
-        f"Line {line.number} {why}. The lines before it are done. {remedy}; this one is "
+        f"Line {line.number} {why}. The preceding lines were processed. {remedy}. The line is: "
         f"{line.text[:80]}"
     )
 

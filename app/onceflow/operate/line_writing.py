@@ -78,7 +78,11 @@ class LineWriter:
         time = _TIME.match(line.text)
         key, found, text = line.text[time.end() if time else 0 :].partition(separator)
         if not found:
-            raise unfit(line, f"has no {separator!r} behind its key", "Write KEY, that, and VALUE")
+            raise unfit(
+                line,
+                f"has no {separator!r} after its key",
+                "Write each line as KEY, the separator, and VALUE",
+            )
         has_key = key not in {"", "null"}  # as kcat and Kafka's tools print that there is none
         time_s = int(time[1]) / 1000 if time else None
         value = await self._value(line, text)
@@ -90,8 +94,8 @@ class LineWriter:
         if before is not None:
             raise unfit(
                 line,
-                f"has something before its JSON, and {self._topic} has JSON",
-                f"If that is the key, as kcat and Kafka's console tools print it, add "
+                f"has text before its JSON, but the values of {self._topic} are JSON",
+                "If that text is the key, as kcat and Kafka's console tools print it, add "
                 f"--key-separator {before[1]!r}",
             )
 
@@ -120,8 +124,8 @@ class LineWriter:
         except OnceflowError:
             raise
         except Exception as error:
-            why = f"does not fit the schema of {self._topic}: {error}"
-            raise unfit(line, why, "Write its fields as the schema has them") from error
+            why = f"does not match the schema of {self._topic}: {error}"
+            raise unfit(line, why, "Use the fields and types of the schema") from error
 
 
 def _as_it_is(key: Any) -> Any:

@@ -27,10 +27,15 @@ def tell_workers(app: Any, agent: str, pause: Pause, by: str) -> str:
     """
     names = [str(name) for name in app.agents]
     meant = [name for name in names if agent in (name, name.rpartition(".")[2])]
-    if len(meant) != 1:
+    if not meant:
         raise ConfigError(
-            f"{agent!r} names {len(meant)} agents. Nothing was changed. The application has: "
+            f"There is no agent {agent!r}. Nothing was changed. The application's agents are: "
             f"{', '.join(sorted(names))}."
+        )
+    if len(meant) > 1:
+        raise ConfigError(
+            f"{agent!r} matches {len(meant)} agents. Nothing was changed. Use a full name: "
+            f"{', '.join(sorted(meant))}."
         )
     record = note_of_pause(meant[0], by)
     value = record.value if pause is Pause.BEGINS else None

@@ -14,6 +14,11 @@ Seen = Callable[[int, int], None]
 _EVERY_S = 2.0
 
 
+def counted(count: int, noun: str) -> str:
+    """Return a number with its noun, such as "1 replica" or "3 replicas"."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
 def progress(doing: str, tell: Tell) -> Seen:
     """Return a function that prints how far something is, for the first time after ``_EVERY_S``.
 
@@ -26,6 +31,6 @@ def progress(doing: str, tell: Tell) -> Seen:
         now_s = time.monotonic()
         if now_s - told_s >= _EVERY_S:
             told_s = now_s
-            tell(f"{doing}: {records:,} records, {left:,} offsets left")
+            tell(f"{doing}: {counted(records, 'record')}, {counted(left, 'offset')} left")
 
     return seen

@@ -63,7 +63,7 @@ def check_schemas(runtime: Runtime) -> list[Finding]:
         registry = runtime.schemas.registry
         registry.check()
         return [
-            About("schemas", registry.where).ok("the registry answers"),
+            About("schemas", registry.where).ok("the schema registry is reachable"),
             *(_check_part(runtime.schemas, *part) for part in parts_in_use(runtime)),
         ]
     except OnceflowError as error:
@@ -94,16 +94,17 @@ def _check_part(schemas: Schemas, part: SchemaPart, uses: frozenset[Use]) -> Fin
     about = About("schemas", subject)
     if latest is None:
         return about.warning(
-            "the registry has no schema of that name: the topic can be read, and a worker that "
-            "writes to it stops",
-            "Register one before the workers start that write with it.",
+            "the registry has no schema for this subject: the topic can be read, but a worker "
+            "that writes to it stops",
+            "Register a schema before you start workers that write to the topic.",
         )
     if text is None:
         return about.ok(f"{latest.schema.kind}, written with the latest schema")
     if not schemas.registry.is_compatible(subject, wish.kind, text):
         return about.warning(
-            "the schema of the topic's class is not compatible with the latest one: fields that "
-            "the one has and the other lacks need defaults, and types have to agree",
-            "Change the class, or register a schema that fits to both.",
+            "the schema of the topic's class is not compatible with the latest registered schema: "
+            "a field that exists in only one of them needs a default, and field types must be "
+            "compatible",
+            "Change the class, or register a schema that is compatible with both.",
         )
     return about.ok("the topic's class is compatible with the latest schema")

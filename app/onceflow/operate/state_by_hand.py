@@ -65,20 +65,21 @@ def plan_change(app: Any, source: StateSource, key: str, value: str | None) -> C
         or table.name in joined
     ):
         raise ConfigError(
-            f"The table {table.name} has windows, members or a history, follows a topic, or is "
-            "joined with another one: its rows depend on others. Nothing was changed. Send the "
-            "record that changes it: 'onceflow topic send'."
+            f"The table {table.name} cannot be edited directly: it is a windowed, set or "
+            "versioned table, is materialized from a topic, or is part of a table-table join, so "
+            "its entries depend on other data. Nothing was changed. To change it, send an input "
+            "record with 'onceflow topic send'."
         )
     found = _rows(runtime.clients.config, source, key)
     if len(found) > 1:
-        places = ", ".join(f"{key.decode(errors='replace')} in {n}" for n, key in found)
+        places = ", ".join(f"{key.decode(errors='replace')} in partition {n}" for n, key in found)
         raise ConfigError(
-            f"{table.name} has several rows for this key: {places}. Nothing was changed. Name one "
-            "with --partition, and write its key as it stands here."
+            f"{table.name} has several entries for this key: {places}. Nothing was changed. "
+            "Select one with --partition, and write the key exactly as shown here."
         )
     [((number, store_key), before)] = found.items() or [(_new_place(table, source, key), None)]
     if value is None and before is None:
-        raise ConfigError(f"{table.name} has no row with the key {key!r}. Nothing was changed.")
+        raise ConfigError(f"{table.name} has no entry with the key {key!r}. Nothing was changed.")
     after = None if value is None else _encoded(table, store_key, before, value)
     shown = {
         "key": shape.key(store_key),
@@ -112,7 +113,7 @@ def _new_place(table: StoredTable, source: StateSource, key: str) -> tuple[int, 
         if is_its_own:
             number = partition_for(source.shape.record_key(form), len(source.numbers))
             return source.numbers[number or 0], form
-    raise ConfigError(f"{key!r} cannot be a key of {table.name}. Nothing was changed.")
+    raise ConfigError(f"{key!r} is not a valid key for {table.name}. Nothing was changed.")
 
 
 def _encoded(table: StoredTable, store_key: bytes, before: bytes | None, value: str) -> bytes:
@@ -128,14 +129,14 @@ def _encoded(table: StoredTable, store_key: bytes, before: bytes | None, value: 
         row = codec.encode_value(made)
     except (TypeError, ValueError, OnceflowError) as error:
         raise ConfigError(
-            f"{value} is no value of {table.name}: {error}. Nothing was changed."
+            f"{value} is not a valid value for {table.name}: {error}. Nothing was changed."
         ) from error
     known = (table.default and table.default()) if before is None else codec.decode_value(before)
     kinds: set[type[Any]] = {type(known), type(made)}
     if known is not None and len(kinds) > 1 and not kinds <= {int, float}:
         raise ConfigError(
-            f"{value} is of the type {type(made).__name__}, and {table.name} has "
-            f"{type(known).__name__}. Nothing was changed."
+            f"{value} has the type {type(made).__name__}, but the values of {table.name} have the "
+            f"type {type(known).__name__}. Nothing was changed."
         )
     if before is not None:  # the blanks before a value say what its key was
         return before[: len(before) - len(before.lstrip())] + row
@@ -152,12 +153,15 @@ def do_change(app: Any, change: Change, found: PresentState) -> None:
     config = runtime.clients.config
     against = [*obstacles(app_id, found)]
     if any(unguarded(each.metadata) != each.metadata for each in found.committed.values()):
-        against.append("a reset or a rescale was interrupted: run it to its end")
+        against.append("a reset or a rescale was interrupted: run it again to complete it")
     at = {p: each for p, each in found.committed.items() if each.offset is not None}
     if not at:
-        against.append("it has committed nothing yet: start it once")
+        against.append("the application has no committed offsets yet: start it once")
     if against:
-        raise DataAtRisk(f"{app_id} cannot be changed now: {'; '.join(against)}. Nothing was done.")
+        raise DataAtRisk(
+            f"The state of {app_id} cannot be changed now: {'; '.join(against)}. Nothing was "
+            "changed."
+        )
     for incarnation in owners_to_fence(found):
         for each in transactional_ids(app_id, incarnation):
             fence(config, each, FENCE_S_MAX)
@@ -169,8 +173,8 @@ def do_change(app: Any, change: Change, found: PresentState) -> None:
             now = offsets.read(app_id, frozenset(at), Stability.LATEST, ADMIN_S_MAX)
         if asyncio.run(_members(config, app_id)) or now != at:
             raise DataAtRisk(
-                f"A worker of {app_id} has started meanwhile. Nothing was changed. Stop all "
-                "workers, and run it again."
+                f"A worker of {app_id} started while the command was running. Nothing was "
+                "changed. Stop all workers, and run the command again."
             )
 
     with ToolWriter(config, transactional_id(app_id, WRITER)) as writer:

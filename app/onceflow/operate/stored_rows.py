@@ -62,9 +62,9 @@ def fold(
     present = [key for key in keys if key is not None]
     if len(present) < len(keys):
         raise DeserializationError(
-            "The changelog has a record without key. Faust and onceflow never write one, so "
-            "something else writes to that topic, and what is shown could be wrong. Find the "
-            "writer."
+            "The changelog contains a record without a key. Faust and onceflow never write such "
+            "records, so another producer writes to the topic, and the entries shown could be "
+            "wrong. Find and stop that producer."
         )
     if layout in SET_LAYOUTS:
         return fold_operations(present, values, windowed=SET_LAYOUTS[layout])
@@ -103,18 +103,20 @@ async def find_source(app: Any, table: str, number: int | None) -> StateSource:
     source = sources.get(table)
     if source is None:
         names = ", ".join(sorted(sources)) or "none"
-        raise ConfigError(f"The application has no table {table!r}. It has: {names}.")
+        raise ConfigError(f"The application has no table {table!r}. Its tables are: {names}.")
     topic: str = source.changelog_topic_name
     with closing(Admin(runtime.clients.config)) as admin:
         found = await admin.topics([topic])
     if topic not in found:
         raise ConfigError(
-            f"The changelog {topic} of the table {table} does not exist. Workers make it when they "
-            "start: start one, or check the application's id and the broker's address."
+            f"The changelog {topic} of the table {table} does not exist. Workers create it when "
+            "they start. Start a worker, or check the application id and the broker address."
         )
     count = found[topic].partition_count
     if number is not None and number >= count:
-        raise ConfigError(f"{topic} has no partition {number}, only {count}, counted from 0.")
+        raise ConfigError(
+            f"{topic} has no partition {number}. Its partitions are numbered 0 to {count - 1}."
+        )
     numbers = tuple(range(count)) if number is None else (number,)
     return StateSource(table, topic, shape_of(source), numbers)
 
@@ -218,9 +220,9 @@ def rows_of(
         _take(held, source, wish, fold(source.shape.layout, keys, values))
         if len(held) > STATE_ROWS_HELD_MAX:
             raise OnceflowError(
-                f"{source.table}[{number}] has more than {STATE_ROWS_HELD_MAX:,} such rows, and "
-                "which of them count is known at the end of the changelog only. Nothing was "
-                "changed. Ask for fewer with --prefix or --window."
+                f"{source.table}[{number}] has more than {STATE_ROWS_HELD_MAX:,} matching "
+                "entries, too many to hold in memory until the end of the changelog is reached. "
+                "Nothing was changed. Narrow the query with --prefix or --window."
             )
     rows: list[StateRow] = []
     for key in sorted(held, key=order_of):

@@ -49,8 +49,9 @@ def runtime_in(app: Any) -> Runtime:
     """Return the engine of an app. All agents and tables are imported, but nothing is started."""
     if not isinstance(app.transport, Transport):
         raise ConfigError(
-            f"The application {app.conf.id} is not one of onceflow: its broker is "
-            f"{app.conf.broker}. Nothing was done. Give it a broker as in onceflow://host:9092."
+            f"The application {app.conf.id} does not use onceflow: its broker URL is "
+            f"{app.conf.broker}. Nothing was changed. Use a broker URL such as "
+            "onceflow://host:9092."
         )
     if app.conf.autodiscover:
         app.discover()
@@ -71,8 +72,8 @@ def target_of_broker(broker: str | None, settings: Settings) -> Target:
     """Return the target of a command that names no application."""
     if not broker:
         raise ConfigError(
-            "It is not known which Kafka is meant. Nothing was done. Name the application, as in "
-            f"shop:app, or the broker with --broker host:9092 or {BROKER_VARIABLE}."
+            "No Kafka cluster was specified. Nothing was changed. Specify an application, such as "
+            f"shop:app, or a broker with --broker host:9092 or {BROKER_VARIABLE}."
         )
     options = cast("dict[str, str]", dict(settings.kafka))
     return Target(_quiet(ClientConfig(bootstrap_of(broker), options)), settings, None)

@@ -41,7 +41,8 @@ async def positions(
         if number is not None:
             if number >= len(partitions):
                 raise ConfigError(
-                    f"{topic} has no partition {number}, only {len(partitions)}, counted from 0."
+                    f"{topic} has no partition {number}. Its partitions are numbered 0 to "
+                    f"{len(partitions) - 1}."
                 )
             partitions = [partitions[number]]
         if time_ms is not None:

@@ -138,14 +138,14 @@ def resources_of(topology: Topology, settings: Settings) -> Resources:
                 topology.app,
                 Pattern.LITERAL,
                 ("DESCRIBE", "READ"),
-                "membership, and offsets in its transactions",
+                "group membership and transactional offset commits",
             ),
             Right(
                 ResourceType.TRANSACTIONAL_ID,
                 prefix,
                 Pattern.PREFIXED,
                 ("DESCRIBE", "WRITE"),
-                "transactions, and fencing of lost workers",
+                "transactions, and fencing of failed workers",
             ),
             *(_rights_beside(topology.app, settings.after) if settings.after else ()),
         ),
@@ -157,21 +157,24 @@ _Needs = dict[TopicRole, tuple[tuple[str, ...], str]]
 
 _OPERATIONS: _Needs = {
     TopicRole.CHANGELOG: (("READ", "WRITE"), "state"),
-    TopicRole.REPARTITION: (("READ", "WRITE", "DELETE"), "group_by(); what was read is deleted"),
-    TopicRole.OUTBOX: (("READ", "WRITE", "DELETE"), "rows on their way; applied ones are deleted"),
-    TopicRole.DEAD_LETTER: (("READ", "WRITE"), "records given up, and reading them"),
-    TopicRole.POSITIONS: (("READ", "WRITE"), "where it was, when Kafka has deleted its offsets"),
-    TopicRole.MOMENTS: (("READ", "WRITE", "ALTER_CONFIGS"), "notes for 'onceflow replay'"),
-    TopicRole.LEADER: (("READ",), "which worker leads; none with topic_disable_leader"),
-    TopicRole.REPLAYED: (("READ", "WRITE"), "'onceflow dlq': which letters were sent back"),
+    TopicRole.REPARTITION: (
+        ("READ", "WRITE", "DELETE"),
+        "repartitioning; processed records are deleted",
+    ),
+    TopicRole.OUTBOX: (("READ", "WRITE", "DELETE"), "outbox of a sink; delivered rows are deleted"),
+    TopicRole.DEAD_LETTER: (("READ", "WRITE"), "writing and reading dead-letter records"),
+    TopicRole.POSITIONS: (("READ", "WRITE"), "offset backup and metadata records"),
+    TopicRole.MOMENTS: (("READ", "WRITE", "ALTER_CONFIGS"), "state history for 'onceflow replay'"),
+    TopicRole.LEADER: (("READ",), "leader election; not needed with topic_disable_leader"),
+    TopicRole.REPLAYED: (("READ", "WRITE"), "'onceflow dlq' tracks replayed records"),
     TopicRole.SOURCE: (("READ",), "input"),
     TopicRole.OUTPUT: (("WRITE",), "output"),
-    TopicRole.NAMED: (("READ", "WRITE"), "declared; which of the two is not seen"),
+    TopicRole.NAMED: (("READ", "WRITE"), "declared; unknown whether it is input or output"),
 }
 
 
 _KEEPING_PAST: _Needs = {
-    TopicRole.CHANGELOG: (("READ", "WRITE", "ALTER_CONFIGS"), "state; keep_past keeps its writes")
+    TopicRole.CHANGELOG: (("READ", "WRITE", "ALTER_CONFIGS"), "state; keep_past delays compaction")
 }
 
 
@@ -182,7 +185,7 @@ def _rights_on(topic: TopicNode, operations_of: _Needs) -> Iterator[Right]:
     kind, name, whole = ResourceType.TOPIC, topic.name, Pattern.LITERAL
     yield Right(kind, name, whole, tuple(sorted(operations)), "; ".join(w for _, w in needs), user)
     if TopicRole.SOURCE in topic.roles and "WRITE" not in operations:
-        why = "'onceflow dlq replay' sends records back"
+        why = "'onceflow dlq replay' writes to the input topic"
         yield Right(kind, name, whole, ("WRITE",), why, NeededBy.COMMANDS)
 
 
@@ -190,11 +193,23 @@ def _rights_beside(own: str, old: str) -> Iterator[Right]:
     """Yield the rights with which a new version follows an old one, and takes over from it."""
     kind, literal = ResourceType.TOPIC, Pattern.LITERAL
     every = ("DESCRIBE", "READ", "WRITE")
-    yield Right(kind, positions_topic(old), literal, every, f"which of it and {old} speaks")
-    why = f"records that {old} gave up"
+    yield Right(
+        kind,
+        positions_topic(old),
+        literal,
+        every,
+        f"blue/green upgrade: whether {own} or {old} is active",
+    )
+    why = f"blue/green upgrade: dead-letter records of {old}"
     yield Right(kind, dead_letter_topic(old), literal, ("DESCRIBE", "READ"), why)
-    yield Right(ResourceType.GROUP, old, literal, ("DESCRIBE",), f"how far {old} is")
-    shared, why = roles_id(own, old), "to take over, and to go back"
+    yield Right(
+        ResourceType.GROUP,
+        old,
+        literal,
+        ("DESCRIBE",),
+        f"blue/green upgrade: committed offsets of {old}",
+    )
+    shared, why = roles_id(own, old), "blue/green upgrade: cutover and rollback"
     yield Right(ResourceType.TRANSACTIONAL_ID, shared, literal, ("DESCRIBE", "WRITE"), why)
 
 
@@ -211,7 +226,7 @@ def with_prefixes(resources: Resources) -> Resources:
         prefix,
         Pattern.PREFIXED,
         tuple(sorted({operation for each in on_own for operation in each.operations})),
-        "the application's own topics",
+        "the application's internal topics",
     )
     others = (each for each in resources.rights if each not in on_own)
     return replace(resources, rights=(together, *others))

@@ -57,7 +57,7 @@ def test_times_are_said_in_several_ways(text, wanted_ms, monkeypatch):
 
 @pytest.mark.parametrize("text", ["", "yesterday", "1970-01-01T00:00:01", "-5", "15x"])
 def test_what_is_no_time_is_refused(text):
-    with pytest.raises(ConfigError, match="is no time"):
+    with pytest.raises(ConfigError, match="is not a valid time"):
         read_moment_ms(text)
 
 
@@ -127,16 +127,16 @@ def test_a_replay_is_readable_and_its_document_counts(capsys):
         "late_topic": "too-late",
     }
     said = " ".join(said_of_late(late))
-    for part in ("too-late", "only counted", "fires at once", "--time now"):
+    for part in ("too-late", "only counted", "fires immediately", "--time now"):
         assert part in said
     assert [*said_of_late(Late({}, []))] == []
     assert (document["ready"], document["refused"], document["already_replayed"]) == (1, 1, 0)
     print_replay(document)
     shown = capsys.readouterr().out
-    assert "1 letters would be sent back" in shown
+    assert "1 dead-letter record would be replayed" in shown
     assert "no_origin" in shown
     print_replay(document | {"is_executed": True, "sent": 1})
-    assert "1 letters were sent back" in capsys.readouterr().out
+    assert "1 dead-letter record replayed" in capsys.readouterr().out
 
 
 def test_many_letters_are_shown_by_kind(capsys):
@@ -149,7 +149,7 @@ def test_many_letters_are_shown_by_kind(capsys):
     print_replay(document_of_replay(box, plan, Late({}, []), False, 0, False))
     shown = capsys.readouterr().out.splitlines()
     assert shown == [
-        "1032 letters would be sent back",
+        "1,032 dead-letter records would be replayed",
         "  1,000  ready: add, from orders",
         "         KeyError: 0 and others",
         "     32  ready: add, from orders",

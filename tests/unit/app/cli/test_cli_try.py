@@ -99,7 +99,7 @@ def test_records_from_a_pipe_show_what_is_sent_stored_and_failed(run):
         SHOP, "--time", "at", typed=order("ann", 3) + order("bob", -1) + "nix\n" + order("ann", 4)
     )
     assert code == 2
-    assert "Line 3 is no JSON" in err
+    assert "Line 3 is not valid JSON" in err
     assert "a refund for bob" in err
     assert out.splitlines() == ["totals  ann  3", 'sink-sales       {"cents":3}']
 
@@ -124,7 +124,7 @@ def test_each_file_is_for_a_topic(run, tmp_path):
     (tmp_path / "p.jsonl").write_text(order("bob", 4))
     code, _, err = run(SHOP + JOINED, "a=b.jsonl")
     assert code == 2
-    assert "The application reads orders, payments" in err
+    assert "the application reads orders, payments" in err
     code, out, _ = run(
         SHOP + JOINED, "orders=a=b.jsonl", "payments=p.jsonl", "--key", "customer", "--time", "at"
     )
@@ -135,9 +135,9 @@ def test_each_file_is_for_a_topic(run, tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["nix.jsonl"], "There is no file nix.jsonl. Nothing was processed."),
+        (["nix.jsonl"], "There is no file nix.jsonl. No records were processed."),
         (["--key", "shop"], "Line 1 has no field 'shop'."),
-        (["--time", "customer"], "Line 1 has no time in 'customer'"),
+        (["--time", "customer"], "Line 1 has no valid timestamp in 'customer'"),
     ],
 )
 def test_what_cannot_be_is_refused(run, arguments, message):

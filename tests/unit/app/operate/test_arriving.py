@@ -44,7 +44,7 @@ def test_lines_are_the_same_in_every_encoding_and_in_pieces(encoding):
 
 
 def test_other_bytes_are_refused_with_the_line():
-    with pytest.raises(ConfigError, match="Line 2 of it is not UTF-8"):
+    with pytest.raises(ConfigError, match="Line 2 of it is not valid UTF-8"):
         read(b"one\nZo\xeb is\n", Random(0))
 
 
@@ -79,7 +79,7 @@ async def test_lines_from_a_pipe_come_when_they_are_there():
     os.write(writing, b"o\n\xff")
     assert await anext(arrivals) == [Line(2, "two")]
     os.close(writing)
-    with pytest.raises(ConfigError, match="Line 3 of it is not UTF-8"):
+    with pytest.raises(ConfigError, match="Line 3 of it is not valid UTF-8"):
         await anext(arrivals)
     await arrivals.aclose()
 

@@ -58,7 +58,9 @@ def test_a_time_stays_in_its_second_and_year(time, second):
     "time", [None, True, [], "", "noon", "07/01/2026", "12:00:00", 10**30, math.nan, math.inf]
 )
 def test_what_is_no_time_is_named_with_the_line_and_the_remedy(time):
-    with pytest.raises(ConfigError, match=r"^Line 3 has no time in 'at': .*Write times as in 20"):
+    with pytest.raises(
+        ConfigError, match=r"^Line 3 has no valid timestamp in 'at': .*Use ISO 8601"
+    ):
         Fields(time="at").of(Line(3, json.dumps({"at": time})))
 
 

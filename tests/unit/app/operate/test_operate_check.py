@@ -181,14 +181,14 @@ def test_what_is_advised_about_partitions_is_enough():
         return [each for each in check_app(facts) if each.level is Level.FAILURE]
 
     (before_the_first_start,) = failures(SHOP)
-    assert "partitions= as many as its source has, or" in before_the_first_start.action
+    assert "partitions= to the partition count of its input; or" in before_the_first_start.action
     assert failures(with_table("t", 1)) == []
 
     made = {CHANGELOG.name: topic(CHANGELOG.name, 4, replicas_min=3, operations=ALL)}
     (after_it,) = failures(SHOP, **made)
-    assert "and another name" in after_it.action
+    assert "and rename it" in after_it.action
     (renamed_not,) = failures(with_table("t", 1), **made)
-    assert "another name" in renamed_not.action
+    assert "rename it" in renamed_not.action
     assert failures(with_table("t2", 1), **made) == []
 
 
@@ -219,7 +219,7 @@ def test_a_window_longer_than_its_records_are_kept_is_told():
     topology = dataclasses.replace(SHOP, tables=(dataclasses.replace(TABLE, windows=windows),))
     finding = found(facts_of(topology), "retention")
     assert (finding.level, finding.subject) == (Level.WARNING, "in")
-    assert "window of t takes 691200 s" in finding.message
+    assert "window of t is kept for 691200 s" in finding.message
 
 
 @pytest.mark.parametrize(
@@ -371,7 +371,7 @@ def test_settings_that_brokers_of_other_makers_do_not_tell_are_skipped():
     told = {"num.partitions": "1", "log.retention.ms": "604800000"}
     findings = [*check_settings(dataclasses.replace(CLUSTER, settings=told), settings())]
     assert [each.level for each in findings] == [Level.SKIPPED] * 3
-    assert all("do not tell" in each.message for each in findings)
+    assert all("do not report" in each.message for each in findings)
 
 
 @pytest.mark.parametrize(
@@ -383,7 +383,7 @@ def test_a_worker_may_be_silent_for_as_long_as_its_other_bounds_need(arguments):
 
 def test_a_worker_may_not_be_silent_for_less_than_its_session():
     short = settings(kafka={"max.poll.interval.ms": "300000"}, session_timeout_ms=300_001)
-    assert "client refuses to start" in check_poll_interval(short).message
+    assert "client will not start" in check_poll_interval(short).message
 
 
 def test_a_record_must_not_take_longer_than_a_worker_may_be_silent():
@@ -394,7 +394,7 @@ def test_a_record_must_not_take_longer_than_a_worker_may_be_silent():
 @pytest.mark.parametrize(
     ("versions", "level", "said"),
     [
-        ({}, Level.SKIPPED, "did not tell"),
+        ({}, Level.SKIPPED, "did not report"),
         ({3: 12, 28: 2, 9: 7}, Level.FAILURE, "older than Kafka 2.8"),
         ({3: 9, 28: 3, 9: 7}, Level.FAILURE, "older than Kafka 2.8"),
         ({3: 10, 28: 3, 9: 8, 26: 3}, Level.OK, "before 4.0"),
@@ -441,7 +441,7 @@ def test_a_transaction_that_fails_says_at_which_step():
     outcome = ProbeOutcome(Step.COMMIT, Unreachable("nobody answers"), {Step.INIT: 0.1})
     (finding,) = check_probe(outcome, "shop.")
     assert finding.level is Level.FAILURE
-    assert "at its commit: nobody answers" in finding.message
+    assert "at the commit step: nobody answers" in finding.message
     (fine,) = check_probe(ProbeOutcome(None, None, {Step.INIT: 0.1}), "shop.")
     assert "init 100 ms" in fine.message
 
@@ -485,7 +485,7 @@ def test_a_port_is_free_until_somebody_listens():
 
 def report(*findings):
     outcome = outcome_of(findings)
-    return CheckReport("shop", "a:1", "c", outcome, findings, ("topic x: made and deleted",))
+    return CheckReport("shop", "a:1", "c", outcome, findings, ("topic x: created and deleted",))
 
 
 @pytest.mark.parametrize(
@@ -514,7 +514,7 @@ def test_the_document_has_its_fields():
         "findings": [
             {"check": "disk", "subject": "", "level": "ok", "message": "fine", "action": ""}
         ],
-        "traces": ["topic x: made and deleted"],
+        "traces": ["topic x: created and deleted"],
     }
 
 
@@ -581,7 +581,7 @@ async def test_agents_that_gave_up_records_lately_are_named(tmp_path, monkeypatc
     [found] = await findings()
     assert (found.check, found.subject, found.level) == ("agents", "shop.ship", Level.WARNING)
     assert re.fullmatch(
-        r"2 records given up since .* UTC, the last one for ValueError: 2", found.message
+        r"2 records dead-lettered since .* UTC; last error: ValueError: 2", found.message
     )
     assert found.action.endswith("onceflow dlq replay MODULE:APP --agent shop.ship")
     monkeypatch.setattr(check_asking, "wall_ms", lambda: wall_ms() + 3_600_001)

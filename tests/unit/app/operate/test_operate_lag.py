@@ -167,7 +167,7 @@ def test_the_table_says_what_is_pending_and_who_left_a_partition_behind(capsys):
     assert "__leader" not in shown
     assert "pending" in shown
     assert "worker-1" in shown
-    assert "not handed over by w1" in shown
+    assert "not released by w1" in shown
 
 
 def test_the_partition_that_event_time_waits_for_is_named(capsys):
@@ -215,7 +215,7 @@ def test_an_application_never_ran_only_without_a_group_and_without_any_offset():
     new = found_at(0, Committed(None, ""), LogEnds(0, 90, 90))
     done = judged(40, LogEnds(0, 90, 90), 1_000)
     for rows in ((), (new,)):
-        with pytest.raises(OnceflowError, match="shop never ran") as refused:
+        with pytest.raises(OnceflowError, match="shop has never run") as refused:
             refuse(report(*rows, group_state="absent"))
         refuse(report(*rows))
     refuse(report(new, done, group_state="absent"))

@@ -169,7 +169,7 @@ def test_a_kept_past_needs_a_topic_and_a_right_and_its_cost_may_not_be_known(
     changelogs = {f"shop-{name}-changelog" for name in ("totals", "hourly", "tags", "sums")}
     assert altered == {notes["name"], *changelogs}
     assert document["past"] is None
-    assert "What keep_past costs is not known" in said
+    assert "Cannot estimate the cost of keep_past" in said
 
 
 def test_sending_letters_back_needs_rights_that_workers_do_without(shop, topology):
@@ -226,7 +226,7 @@ def test_brokers_are_read_with_and_without_scheme_and_port(broker, bootstrap):
 
 @pytest.mark.parametrize("broker", ["", "a:1?x=y", "user@host", "a b"])
 def test_what_is_no_broker_is_refused(broker):
-    with pytest.raises(ConfigError, match=r"host:port|which Kafka"):
+    with pytest.raises(ConfigError, match=r"host:port|No Kafka cluster was specified"):
         target_of_broker(broker, Settings.load({}, {}))
 
 
@@ -285,7 +285,7 @@ def test_an_application_of_another_kind_is_refused():
             id = "x"
             broker = "kafka://y"
 
-    with pytest.raises(ConfigError, match="not one of onceflow"):
+    with pytest.raises(ConfigError, match="does not use onceflow"):
         runtime_in(Foreign())
 
 

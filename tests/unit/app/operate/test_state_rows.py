@@ -84,7 +84,7 @@ def test_versions_have_a_window_each():
 
 
 def test_a_record_without_key_is_no_row():
-    with pytest.raises(DeserializationError, match="without key"):
+    with pytest.raises(DeserializationError, match="without a key"):
         fold(KeyLayout.PLAIN, [b"a", None], [b"1", b"2"])
 
 
