@@ -43,11 +43,11 @@ help: ## show this help
 	@awk 'BEGIN { FS = ":.*## " } /^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' \
 		$(MAKEFILE_LIST)
 
-setup: $(INSTALLED) ## make .venv with what `make run` and applications need; instant the second time
+setup: $(INSTALLED) ## create .venv with the dependencies of `make run` and of applications
 
-develop: $(DEVELOPING) ## the same with what checks, tests and benchmarks need; they call it
+develop: $(DEVELOPING) ## like setup, plus the dependencies of checks, tests and benchmarks (which run it for you)
 
-programs: $(BIN)/python ## get the programs beside Python that tests need, without installing them
+programs: $(BIN)/python ## download the non-Python programs that tests need, without a system-wide install
 	@$(PREREQUISITES)
 
 maven: $(BIN)/python
@@ -70,8 +70,8 @@ if test -z "$${PYTHON:-}" && command -v uv >/dev/null 2>&1; then \
 	uv venv --quiet --python '>=3.11' $(VENV); exit; fi; \
 python=$$($(FIND_PYTHON)); \
 if ! $${python:-false} -c 'import ensurepip, venv' 2>/dev/null; then \
-	echo "setup: no Python 3.11 or later with its module venv. Install it (Debian: apt-get install" \
-		"python3 python3-venv), or name it: make setup PYTHON=/path/to/python3" >&2; exit 2; fi; \
+	echo "setup: Python 3.11 or later with the venv module is required. Install it (Debian: apt-get install" \
+		"python3 python3-venv), or specify its path: make setup PYTHON=/path/to/python3" >&2; exit 2; fi; \
 $$python -m venv $(VENV)
 endef
 
@@ -91,27 +91,27 @@ $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps \
 	--no-build-isolation --editable .
 endef
 
-check: $(DEVELOPING) ## formatter, linter, layers, types
+check: $(DEVELOPING) ## check formatting, lint rules, import layers and types
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports
 	$(BIN)/basedpyright
 
-test: programs $(DEVELOPING) ## check, and the tests that guard each change; the last line counts them
+test: programs $(DEVELOPING) ## run the checks and the regular test suite; the last line is a summary
 	$(BIN)/python tests/side_by_side.py --checks $(ARGS)
 
 # What passed on the same files is not run again, so that a run that was ended goes on.
-long: programs $(DEVELOPING) ## everything else that proves something; results are appended to .cache/long.jsonl
+long: programs $(DEVELOPING) ## run the long tests; results are appended to .cache/long.jsonl
 	$(BIN)/python tests/side_by_side.py --long --results=.cache/long.jsonl \
 		--fault-runs=$(RUNS) --fault-seed=$(SEED) $(ARGS)
 
 # The local Kafka needs Maven once, and a Java, which comes with what tests need.
 LOCAL_KAFKA := $(if $(ONCEFLOW_BROKER),,$(if $(KAFKA_HOME),,maven) \
 	$(if $(JAVA_HOME)$(shell command -v java || true),,$(DEVELOPING)))
-run: $(LOCAL_KAFKA) $(INSTALLED) ## the main job: real data, a real Kafka, killed workers, a verdict
+run: $(LOCAL_KAFKA) $(INSTALLED) ## run the demo: process real data on Kafka, kill workers, verify every result
 	$(BIN)/onceflow demo $(ARGS)
 
-faults: programs $(DEVELOPING) ## RUNS=n random kills and stops from SEED=s, repeatable; MATRIX=all: what fails twice
+faults: programs $(DEVELOPING) ## run RUNS=n repeatable fault-injection tests from SEED=s; MATRIX=all for double failures
 	$(BIN)/python -m pytest -q -m faults tests/faults --fault-runs=$(RUNS) --fault-seed=$(SEED) \
 		--results=$(or $(FILE),.cache/faults.jsonl) $(if $(MATRIX),--fault-matrix=$(MATRIX)) $(ARGS)
 
@@ -120,17 +120,17 @@ faults: programs $(DEVELOPING) ## RUNS=n random kills and stops from SEED=s, rep
 SIMULATE_GROUP = $(BIN)/python -m onceflow_consensus.testing.simulator --engine $(ENGINE)
 SIMULATE_SINKS = $(BIN)/python tests/simulation/epochs.py
 SIMULATED = --first $(SEED) $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
-sim: $(DEVELOPING) ## simulate SEEDS=n lives from SEED=s on; ENGINE=raft|paxos|epochs|all
+sim: $(DEVELOPING) ## run SEEDS=n deterministic simulations starting at SEED=s; ENGINE=raft|paxos|epochs|all
 	$(if $(filter-out epochs,$(ENGINE)),$(SIMULATE_GROUP) $(SIMULATED))
 	$(if $(filter epochs all,$(ENGINE)),$(SIMULATE_SINKS) $(SIMULATED))
 
-nexmark: maven $(DEVELOPING) ## Nexmark's queries, judged by DuckDB; ARGS="--queries q0,q17 --runs killed --events N"
+nexmark: maven $(DEVELOPING) ## run the Nexmark queries and verify them with DuckDB; ARGS="--queries q0,q17 --runs killed --events N"
 	$(BIN)/python tests/nexmark_check $(ARGS)
 
-bench: programs $(DEVELOPING) ## side-by-side benchmarks: a table, and JSON lines; ARGS=--quick for a short one
+bench: programs $(DEVELOPING) ## run comparative benchmarks (output: a table and JSON lines); ARGS=--quick for a short run
 	$(BIN)/python tests/bench $(ARGS)
 
-bench-consensus: $(DEVELOPING) ## the replicated group against etcd, the same way; ARGS=--quick as well
+bench-consensus: $(DEVELOPING) ## benchmark the coordinator cluster against etcd; ARGS=--quick for a short run
 	$(BIN)/python tests/bench_consensus $(ARGS)
 
 reference: $(DEVELOPING) ## regenerate app/docs/reference from the code; ARGS=api for one generator
@@ -139,6 +139,6 @@ reference: $(DEVELOPING) ## regenerate app/docs/reference from the code; ARGS=ap
 docs: $(DEVELOPING) ## build the manual as a searchable site in build/site; warnings are errors
 	$(BIN)/mkdocs build --strict $(ARGS)
 
-clean: ## remove the environment, caches and local data
+clean: ## remove .venv, caches and local data
 	rm -rf $(VENV) .cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis dist build data
 	find app consensus examples tests -name __pycache__ -type d -prune -exec rm -rf {} +

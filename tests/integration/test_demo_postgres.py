@@ -45,7 +45,7 @@ def test_sqlite_is_used_where_it_is_wished_or_no_server_has_a_socket(no_server_h
     assert find_place(OFF).place is None
     found = find_place(None)
     assert found.place is None
-    assert "no server has a socket" in found.why
+    assert "no server socket was found" in found.why
 
 
 @pytest.mark.parametrize("wish", [LOCAL, "postgresql://[", "host=127.0.0.1 port=1"])
@@ -57,7 +57,7 @@ def test_a_server_that_was_asked_for_must_be_there(no_server_here, wish):
 def test_a_server_without_slots_or_rights_is_refused_with_the_reason(postgres):
     postgres.sql("CREATE ROLE onceflow_demo_guest LOGIN")
     try:
-        with pytest.raises(ConfigError, match="may not make a schema"):
+        with pytest.raises(ConfigError, match="no permission to create a schema"):
             find_place(postgres.dsn(user="onceflow_demo_guest"))
     finally:
         postgres.sql("DROP ROLE onceflow_demo_guest")

@@ -63,7 +63,7 @@ async def test_a_kafka_with_topics_of_these_names_is_left_alone(kafka, monkeypat
     await admin.create_topic("weather", 1)
     monkeypatch.setenv("ONCEFLOW_BROKER", kafka.bootstrap)
     try:
-        with pytest.raises(ConfigError, match="weather exist"):
+        with pytest.raises(ConfigError, match=r"weather\) already exist"):
             await asyncio.to_thread(run_demo, Plan(flights=10, kills=0))
     finally:
         await admin.delete_topics(["weather"])

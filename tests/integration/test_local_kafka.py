@@ -103,7 +103,7 @@ def test_an_explicit_port_in_use_is_named_and_nothing_is_started(tmp_path):
         server.bind(("127.0.0.1", 0))
         server.listen()
         port = server.getsockname()[1]
-        with pytest.raises(ConfigError, match=f"port {port}"):
+        with pytest.raises(ConfigError, match=f"Port {port}"):
             LocalKafka(tmp_path / "kafka", port=port).start()
     assert not status(tmp_path / "kafka").running
 
@@ -149,9 +149,9 @@ def test_the_command_starts_once_and_tells_its_status_by_exit_codes(tmp_path):
         port = str(first["brokers"][0]["port"])
         assert run(app, ["status", *place]).exit_code == 0
         assert run(app, ["status", "--port", port]).exit_code == 0
-        with pytest.raises(ConfigError, match=r"runs in .* already"):
+        with pytest.raises(ConfigError, match="already running in "):
             LocalKafka(tmp_path / "kafka").start()
-        with pytest.raises(ConfigError, match="not on 1024"):
+        with pytest.raises(ConfigError, match="not 1024"):
             start_detached(tmp_path / "kafka", port=1024)
     finally:
         assert stop_detached(tmp_path / "kafka")
@@ -171,7 +171,7 @@ def test_foreground_stops_its_brokers_at_a_signal(tmp_path):
         text=True,
     )
     with command:
-        assert "Kafka answers at" in command.stdout.readline()
+        assert "Kafka is running at" in command.stdout.readline()
         found = status(tmp_path / "kafka")
         (broker,) = found.brokers
         port = int(found.bootstrap.rpartition(":")[2])

@@ -50,7 +50,7 @@ async def test_keys_are_put_compared_deleted_and_listed(alone):
         {"key": "a/y", "value": "new", "version": 3},
     ]
     assert await alone("kv", "scan", "a/", "--limit=1") == (
-        0, "a/x\t2\ttwo\n", "there are more keys: --after 'a/x'\n",
+        0, "a/x\t2\ttwo\n", "there are more keys; continue with --after 'a/x'\n",
     )  # fmt: skip
     assert (await alone("kv", "scan", "a/", "--after=a/x"))[1] == "a/y\t3\tnew\n"
     assert (await alone("kv", "delete", "a/x"))[0] == 0
@@ -77,7 +77,7 @@ async def test_reads_name_their_consistency_and_machines_get_the_index(alone):
         "kv", "get", "k", "--consistency=session", "--min-index=1000000", "--timeout=1"
     )
     assert code == 3
-    assert "more than half of the members" in err
+    assert "a majority of the nodes" in err
 
 
 async def test_status_has_the_fields_of_its_contract(alone):
@@ -136,14 +136,15 @@ async def test_a_member_is_replaced_and_leadership_handed_over(tmp_path):
         await group.wait_equal()
         assert (await call("members", "promote", "4", at))[0] == 0
         target = 1 if await group.leader() != 1 else 3
-        assert await call("transfer", str(target), at) == (0, f"member {target} leads\n", "")
+        said = f"node {target} is now the leader\n"
+        assert await call("transfer", str(target), at) == (0, said, "")
         code, _, err = await call("transfer", "9", at)
         assert code == 2
-        assert "no voter" in err
+        assert "not a voter" in err
         group.kill(2)
         code, _, err = await call("transfer", "2", at)
         assert code == 1
-        assert "The group works on" in err
+        assert "The cluster is still working" in err
         assert (await call("members", "remove", "2", at))[0] == 0
         # The first member that answers may be one that has not heard of it yet.
         roles = {2: "voter"}
@@ -241,7 +242,7 @@ async def test_a_member_serves_its_measurements_and_its_health(tmp_path):
         assert (code, json.loads(verdict)["leader"]) == (200, 1)
         assert (await fetch(f"http://{address}/health/live"))[0] == 200
         code, page = await fetch(f"http://{address}/")
-        assert (code, 'id="leader">member 1<' in page) == (200, True)
+        assert (code, 'id="leader">node 1<' in page) == (200, True)
         _, text = await fetch(f"http://{address}/status.json")
         document = json.loads(text)
         assert (document["kind"], document["is_ready"]) == ("member", True)

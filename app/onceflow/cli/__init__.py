@@ -38,47 +38,37 @@ NOUNS: dict[str, _Noun] = {
         "onceflow.cli.trying", "Run an application on records from a file, without Kafka."
     ),
     "worker": _Noun("onceflow.cli.worker", "Run workers of an application."),
-    "dev": _Noun(
-        "onceflow.cli.dev", "Start a local Kafka and run workers of an application on it."
-    ),
-    "demo": _Noun(
-        "onceflow.cli.demo", "Process real data while workers are killed; verify the result."
-    ),
-    "kafka": _Noun("onceflow.cli.kafka", "Start, stop and inspect a local Kafka for development."),
+    "dev": _Noun("onceflow.cli.dev", "Start a local Kafka broker and run workers against it."),
+    "demo": _Noun("onceflow.cli.demo", "Kill workers under load, then verify every result."),
+    "kafka": _Noun("onceflow.cli.kafka", "Start, stop or inspect a local Kafka for development."),
     "handback": _Noun(
-        "onceflow.cli.handback", "Prepare a stopped application to return to stock Faust."
+        "onceflow.cli.handback", "Prepare a stopped application to roll back to Faust."
     ),
-    "meta": _Noun("onceflow.cli.meta", "Run and manage the replicated group: members, backup, kv."),
-    "check": _Noun(
-        "onceflow.cli.check", "Check everything that workers need, and say how to fix it."
-    ),
-    "lag": _Noun("onceflow.cli.lag", "Show how far an application is behind, and for how long."),
+    "meta": _Noun("onceflow.cli.meta", "Run and manage the coordinator cluster (Raft)."),
+    "check": _Noun("onceflow.cli.check", "Check that workers can start, and suggest fixes."),
+    "lag": _Noun("onceflow.cli.lag", "Show an application's consumer lag."),
     "topology": _Noun(
-        "onceflow.cli.topology", "Show an application's parts, or what it needs in Kafka."
+        "onceflow.cli.topology", "Show the topology, or the required topics and ACLs."
     ),
-    "txn": _Noun("onceflow.cli.txn", "List, show and resolve transactions with two-phase sinks."),
-    "topic": _Noun("onceflow.cli.topic", "Read the records of topics, and send records."),
-    "state": _Noun("onceflow.cli.state", "Show rows of tables: those of one key, or all in order."),
-    "dlq": _Noun("onceflow.cli.dlq", "List and show dead letters, and send them back."),
-    "agent": _Noun("onceflow.cli.agent", "Pause one agent of an application, and let it go on."),
-    "reset": _Noun(
-        "onceflow.cli.reset", "Empty the tables of a stopped application; set its offsets."
-    ),
+    "txn": _Noun("onceflow.cli.txn", "List, inspect and resolve in-doubt sink transactions."),
+    "topic": _Noun("onceflow.cli.topic", "Read records from topics, or send records."),
+    "state": _Noun("onceflow.cli.state", "Read or edit entries of state tables."),
+    "dlq": _Noun("onceflow.cli.dlq", "List, inspect and replay dead-letter records."),
+    "agent": _Noun("onceflow.cli.agent", "Pause or resume an agent."),
+    "reset": _Noun("onceflow.cli.reset", "Reset the offsets and state of a stopped application."),
     "rescale": _Noun(
-        "onceflow.cli.rescale", "Give a stopped application more partitions, with its state."
+        "onceflow.cli.rescale", "Increase the partition count and redistribute state."
     ),
     "succession": _Noun(
-        "onceflow.cli.succession", "Let a new version of an application take over, or go back."
+        "onceflow.cli.succession", "Blue/green upgrade: show status, cut over or roll back."
     ),
     "replay": _Noun(
-        "onceflow.cli.replay", "Process records of the past again, with the tables of then."
+        "onceflow.cli.replay", "Re-run past input locally against the state of that time."
     ),
     "audit": _Noun(
-        "onceflow.cli.audit", "Check that tables are what the records make of earlier ones."
+        "onceflow.cli.audit", "Recompute recent state from the input and report differences."
     ),
-    "config": _Noun(
-        "onceflow.cli.config", "Show the settings in effect, and where each came from."
-    ),
+    "config": _Noun("onceflow.cli.config", "Show the effective settings and their sources."),
 }
 """Every command, in the order of ``--help``. Each module holds a ``typer.Typer`` named ``app``."""
 
@@ -116,8 +106,9 @@ app = typer.Typer(
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
-    epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration, 3 Kafka, a sink or the group is "
-    "not reachable, 4 fenced or data at risk: do not restart blindly.",
+    epilog="Exit codes: 0 success; 1 failure; 2 usage or configuration error; 3 Kafka, a sink or "
+    "the coordinator is unreachable; 4 fenced or data at risk (find the cause before you restart; "
+    "see app/docs/troubleshooting.md).",
 )
 
 
@@ -135,7 +126,7 @@ def onceflow(
         typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version."),
     ] = False,
 ) -> None:
-    """Run Faust agents on Apache Kafka, exactly-once and fast."""
+    """A Python stream processor for Apache Kafka with exactly-once processing."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -155,5 +146,5 @@ def main(arguments: Sequence[str] | None = None) -> None:
         sys.exit(error.exit_code)
     except InvariantViolation as error:
         traceback.print_exc()
-        say("onceflow: the above is a bug of onceflow; please report it.")
+        say("onceflow: this is a bug in onceflow. Please report it with the traceback above.")
         sys.exit(error.exit_code)

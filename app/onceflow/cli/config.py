@@ -13,20 +13,23 @@ from onceflow.cli.target import MaybeAppPath, effective_settings, runtime_at
 app = typer.Typer()
 
 
-@app.command(epilog="Exit codes: 0 ok, 2 usage or configuration. Kafka is not asked.")
+@app.command(
+    epilog="Exit codes: 0 success; 2 usage or configuration error. This command does not connect "
+    "to Kafka."
+)
 def config(
     app_path: MaybeAppPath = None,
     *,
     explain: Annotated[
         bool,
-        typer.Option("--explain", help="Also show where each value came from and what it means."),
+        typer.Option("--explain", help="Also show the source and a description of each setting."),
     ] = False,
     output: OutputOption = "table",
 ) -> None:
-    """Show the settings in effect in this directory and environment. Secrets are masked.
+    """Show the effective settings for this directory and environment. Secrets are masked.
 
-    With an application, the result includes what its arguments, its broker
-    URL and its Faust settings say.
+    With MODULE:APP, the result includes the values from the application's
+    arguments, broker URL and Faust settings. See app/docs/settings.md.
 
     Example: onceflow config --explain -o json
 

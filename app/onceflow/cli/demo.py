@@ -16,7 +16,9 @@ app = typer.Typer()
 Flights = Annotated[
     int | None, typer.Option(min=1, help="Use only the first N flights. Default: all.")
 ]
-Seed = Annotated[int, typer.Option(help="Seed of the random delays that disorder the flights.")]
+Seed = Annotated[
+    int, typer.Option(help="Seed for the random delays that put the flights out of order.")
+]
 
 
 Break = Literal["drop", "double", "stale", "misplace", "early", "twice"]
@@ -31,15 +33,15 @@ def demo(
         Break | None,
         typer.Option(
             "--break",
-            help="Break the run on purpose, to see that it ends as FAILED: lose flights (drop), "
-            "count some twice (double), write outdated rows (stale), move rows into wrong "
-            "partitions (misplace), or let the new version speak too early (early) or repeat "
-            "windows (twice).",
+            help="Inject a fault to show that verification reports FAILED: lose flights (drop), "
+            "count some flights twice (double), write outdated table entries (stale), move "
+            "entries to the wrong partitions (misplace), or make the new version emit output "
+            "before the cutover (early) or emit windows again (twice).",
         ),
     ] = None,
     flights: Flights = None,
     kills: Annotated[
-        int, typer.Option(min=0, help="Number of times that a worker is killed with SIGKILL.")
+        int, typer.Option(min=0, help="Number of times to kill a worker with SIGKILL.")
     ] = 4,
     workers: Annotated[int, typer.Option(min=1, max=4, help="Number of worker processes.")] = 2,
     seed: Seed = 2013,
@@ -47,21 +49,23 @@ def demo(
         bool,
         typer.Option(
             "--quick",
-            help="Show the same idea in half a minute: the flights of January, two kills, and no "
-            "partitions added on the way.",
+            help="Run a shorter demo of about 30 seconds: January's flights only, two kills and "
+            "no rescaling.",
         ),
     ] = False,
 ) -> None:
     """Process a year of flights exactly once while workers are killed, and verify every result.
 
-    The last line is VERIFIED or FAILED. The exit code is 0 only if verified.
+    The last line of the output starts with VERIFIED or FAILED. The exit code
+    is 0 only for VERIFIED.
 
-    Hourly statistics go into SQLite, or into PostgreSQL by two-phase commit.
-    Set ONCEFLOW_DEMO_POSTGRES to a dsn, "local" or "off". If it is not set,
-    the demo uses the PostgreSQL at this host's default socket, if one is there
-    and suitable: 8 prepared transactions, the right to create a schema. It
-    creates its own schema there and drops it at the end; a run that is killed
-    leaves it.
+    Hourly statistics are written to SQLite, or to PostgreSQL with two-phase
+    commit. To choose, set ONCEFLOW_DEMO_POSTGRES to a connection string,
+    "local" or "off". If the variable is not set, the demo uses the PostgreSQL
+    server on this host's default socket, provided that the server allows at
+    least 8 prepared transactions and the user may create a schema. The demo
+    creates its own schema and drops it at the end. If the demo is killed, the
+    schema is left behind.
 
     Example: onceflow demo --flights 20000
     """
@@ -84,7 +88,7 @@ def demo(
     except OnceflowError as error:
         # A verdict is the last line, whatever happened.
         say(f"onceflow: {error}")
-        print_text("FAILED the run did not come to its end")
+        print_text("FAILED the demo did not finish")
         raise typer.Exit(error.exit_code) from error
     print_text(outcome.verdict())
     raise typer.Exit(0 if outcome.verified else 1)
@@ -94,7 +98,10 @@ def demo(
 def publish(
     *,
     broker: Annotated[
-        str, typer.Option(envvar="ONCEFLOW_BROKER", help="Kafka's address: host:port,host:port.")
+        str,
+        typer.Option(
+            envvar="ONCEFLOW_BROKER", help="Kafka bootstrap servers: host:port,host:port."
+        ),
     ],
     rate: Annotated[int, typer.Option(min=1, help="Flights per second.")] = 200,
     flights: Flights = None,
@@ -102,9 +109,10 @@ def publish(
 ) -> None:
     """Publish the flights to Kafka, for workers that you start yourself.
 
-    Start them with: onceflow worker onceflow.demo.app:app
+    Start the workers with: onceflow worker onceflow.demo.app:app
 
-    Nothing is killed or verified. Each call publishes all flights again.
+    This command kills no workers and verifies no results. Each run publishes
+    all flights again.
 
     Example: onceflow demo publish --broker localhost:9092 --rate 500
     """

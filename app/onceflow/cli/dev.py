@@ -24,15 +24,15 @@ def dev(
     processes: Processes = None,
     port: Annotated[
         int,
-        typer.Option(min=1, max=65_535, help="Port of the local Kafka."),
+        typer.Option(min=1, max=65_535, help="Port of the local Kafka broker."),
     ] = PORT,
     log_level: LogLevelOption = "info",
 ) -> None:
-    """Start a local Kafka and run workers of an application on it. Ctrl-C stops both.
+    """Start a local Kafka broker and run workers against it. Ctrl-C stops both.
 
-    The workers use this Kafka, whatever the application's broker URL names.
-    It keeps its data for the next run. If ONCEFLOW_BROKER is set, the workers
-    use that Kafka, and none is started.
+    The workers use the local broker regardless of the application's broker
+    URL. The broker keeps its data between runs. If ONCEFLOW_BROKER is set, the
+    workers use that address instead, and no broker is started.
 
     Example: onceflow dev shop:app
     """
@@ -41,7 +41,7 @@ def dev(
 
     settings = effective_settings(processes=processes)
     with LocalKafka(directory_for(None, port), port=port, progress=_tell) as kafka:
-        _tell(f"Kafka answers at {kafka.bootstrap}")
+        _tell(f"Kafka is running at {kafka.bootstrap}")
         # Kafka outlives the workers' drain, which needs it.
         fleet = Fleet(app_path, log_level, settings, os.environ, broker=kafka.bootstrap)
         code = supervise_hosted(fleet)

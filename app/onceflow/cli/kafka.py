@@ -24,9 +24,10 @@ _LOOK_S = 0.5
 """How often a command in the foreground checks its brokers and its parent process."""
 
 app = typer.Typer(
-    help="A local Apache Kafka for development and tests.",
+    help="Manage a local Apache Kafka cluster for development and tests.",
     no_args_is_help=True,
-    epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration, 3 Kafka does not answer.",
+    epilog="Exit codes: 0 success; 1 failure; 2 usage or configuration error; 3 Kafka is "
+    "unreachable.",
 )
 
 
@@ -34,15 +35,17 @@ _StartedPort = Annotated[
     int,
     typer.Option(
         "--port",
-        help="Port that was given to 'kafka start'. 0: the Kafka that was started without one, or "
-        "else the only one that runs.",
+        help="The port that was passed to 'kafka start'. 0 selects the cluster that was started "
+        "without --port, or else the only running cluster.",
         min=0,
         max=65_535,
     ),
 ]
 _Directory = Annotated[
     Path | None,
-    typer.Option("--dir", help="Directory for data and logs. Default: in your cache."),
+    typer.Option(
+        "--dir", help="Directory for data and logs. Default: a directory in the onceflow cache."
+    ),
 ]
 
 
@@ -50,7 +53,7 @@ _Directory = Annotated[
 def start(
     *,
     port: Annotated[
-        int, typer.Option(help="Port of the first broker. 0: choose one.", min=0, max=65_535)
+        int, typer.Option(help="Port of the first broker. 0 picks a free port.", min=0, max=65_535)
     ] = 0,
     directory: _Directory = None,
     brokers: Annotated[int, typer.Option(help="Number of brokers: 1 or 3.")] = 1,
@@ -60,9 +63,9 @@ def start(
     ] = False,
     output: OutputOption = "table",
 ) -> None:
-    """Start Kafka in the background, and return once it answers.
+    """Start Kafka in the background, and wait until it is ready.
 
-    If it runs already, the command succeeds and changes nothing.
+    If Kafka is already running, the command succeeds and changes nothing.
 
     Example: onceflow kafka start --port 9092
     """
@@ -91,7 +94,7 @@ def stop(
 def status(
     *, port: _StartedPort = 0, directory: _Directory = None, output: OutputOption = "table"
 ) -> None:
-    """Show whether Kafka answers. Exit code 0 if it does, 3 if not.
+    """Show whether Kafka is running. The exit code is 0 if it is, and 3 if not.
 
     Example: onceflow kafka status -o json
     """
@@ -116,7 +119,7 @@ def _run_in_foreground(place: Path, port: int, brokers: int, heap_mb: int) -> No
     with kafka:
         if kafka.owned:
             cluster.remember_ports(place)
-        print_text(f"Kafka answers at {kafka.bootstrap}; end it with Ctrl-C")
+        print_text(f"Kafka is running at {kafka.bootstrap}. Press Ctrl-C to stop it.")
         while not ended.wait(_LOOK_S):
             # If the parent process was killed, another one becomes the parent. Nobody waits then.
             if os.getppid() != parent:
@@ -124,14 +127,14 @@ def _run_in_foreground(place: Path, port: int, brokers: int, heap_mb: int) -> No
             dead = [each for each in kafka.brokers if kafka.pid(each) is None]
             if dead:
                 raise Unreachable(
-                    f"broker {dead[0]} ended by itself; its log is {kafka.log_path(dead[0])}"
+                    f"Broker {dead[0]} exited unexpectedly. See its log: {kafka.log_path(dead[0])}"
                 )
         _tell("stopping Apache Kafka")
 
 
 def _show(found: ClusterStatus) -> None:
     if not found.bootstrap:
-        print_text(f"no Kafka was started in {found.directory}")
+        print_text(f"no local Kafka has been started in {found.directory}")
         return
     print_text(f"{'running' if found.running else 'not running'}: {found.bootstrap}")
     if found.directory is not None:

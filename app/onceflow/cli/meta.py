@@ -20,11 +20,12 @@ if TYPE_CHECKING:
     from onceflow_consensus.transport.codec import ChangeMember
 
 app = typer.Typer(
-    help="Run and manage the replicated group. It keeps the register of transactions with "
-    "two-phase sinks, and a small key-value store.",
+    help="Run and manage the coordinator cluster (Raft or Multi-Paxos). The coordinator stores a "
+    "log of the transactions of two-phase-commit sinks, and a small key-value store. Its nodes "
+    "are called members. See app/docs/in-doubt.md.",
     no_args_is_help=True,
-    epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration, 3 the group does not answer, "
-    "4 data at risk: do not restart blindly.",
+    epilog="Exit codes: 0 success; 1 failure; 2 usage or configuration error; 3 the coordinator "
+    "cluster is unreachable; 4 data at risk (find the cause before you restart).",
 )
 app.add_typer(meta_kv.app, name="kv")
 
@@ -32,10 +33,11 @@ app.add_typer(meta_kv.app, name="kv")
 @app.command()
 @with_options(Serving)
 def serve(serving: Serving) -> None:
-    """Run a member of the group until SIGTERM or Ctrl-C.
+    """Run a coordinator node until SIGTERM or Ctrl-C.
 
-    Without --member, it is a group of one, for development. A group of three
-    members survives the loss of one, a group of five the loss of two.
+    Without --member, the node forms a single-node cluster, for development. A
+    cluster of three nodes tolerates the loss of one node, and a cluster of
+    five tolerates the loss of two.
 
     Example: onceflow meta serve --id 1 --dir data/meta --member 1=10.0.0.1:7400,10.0.0.1:7401
     --member 2=10.0.0.2:7400,10.0.0.2:7401 --member 3=10.0.0.3:7400,10.0.0.3:7401
@@ -48,9 +50,9 @@ def serve(serving: Serving) -> None:
 @app.command()
 @with_options(Connection)
 def status(connection: Connection, output: OutputOption = "table") -> None:
-    """Show the state of one member, the first that answers, and its view of the group.
+    """Show the status of the first node that responds, and its view of the cluster.
 
-    Exit code 3: no member answers.
+    The exit code is 3 if no node responds.
 
     Example: onceflow meta status --endpoints 10.0.0.1:7401 -o json
     """
@@ -65,10 +67,10 @@ def status(connection: Connection, output: OutputOption = "table") -> None:
 @with_options(Connection)
 def transfer(
     connection: Connection,
-    peer_id: Annotated[int, typer.Argument(metavar="ID", min=1, help="Number of the new leader.")],
+    peer_id: Annotated[int, typer.Argument(metavar="ID", min=1, help="Node id of the new leader.")],
     output: OutputOption = "table",
 ) -> None:
-    """Make another member the leader. It takes milliseconds, and nothing is lost.
+    """Transfer leadership to another node. This takes milliseconds and loses no data.
 
     Example: onceflow meta transfer 2
     """
@@ -76,7 +78,7 @@ def transfer(
     from onceflow_consensus.transport.codec import Transfer
 
     run(connection, lambda client: client.ask(lambda number: Transfer(number, peer_id)))
-    print_result({"leader": peer_id}, output, f"member {peer_id} leads")
+    print_result({"leader": peer_id}, output, f"node {peer_id} is now the leader")
 
 
 @app.command()
@@ -89,20 +91,20 @@ def backup(
         bool,
         typer.Option(
             "--stale",
-            help="Take the state of the first member that answers, even if the group has no "
-            "leader. The latest changes may be missing.",
+            help="Back up the first node that responds, even if the cluster has no leader. The "
+            "latest changes may be missing.",
         ),
     ] = False,
     output: OutputOption = "table",
 ) -> None:
-    """Write the state of the group to a file. If it fails, there is no file.
+    """Back up the cluster's state to a file. If the backup fails, no file is created.
 
     Example: onceflow meta backup meta-2026-11-24.bin
     """
     from onceflow.cli.meta_backup import take_backup
 
     taken = take_backup(connection, file, is_stale_enough=stale)
-    said = f"{file}: {taken['bytes']} bytes, the state at index {taken['index']}"
+    said = f"{file}: {taken['bytes']} bytes, state at log index {taken['index']}"
     print_result(taken, output, said)
 
 
@@ -110,13 +112,13 @@ def backup(
 @with_options(Serving)
 def restore(
     serving: Serving,
-    file: Annotated[Path, typer.Argument(help="File that 'meta backup' wrote.")],
+    file: Annotated[Path, typer.Argument(help="A file written by 'meta backup'.")],
 ) -> None:
-    """Create a new group from a backup: prepare the empty directory of one member.
+    """Restore a backup into the empty data directory of one node of a new cluster.
 
-    Run it for each member of the new group, with the same file and the same
-    --member list. Give the group a new name with --cluster. Then start the
-    members with the same options.
+    Run this command for each node of the new cluster, with the same file and
+    the same --member list. Give the cluster a new name with --cluster. Then
+    start the nodes with the same options.
 
     Example: onceflow meta restore meta.bin --id 1 --dir data/meta --cluster onceflow-2
     """
@@ -124,22 +126,22 @@ def restore(
 
     index = restore_backup(serving.to_options(), file)
     print_text(
-        f"member {serving.peer_id} of the group {serving.cluster!r} begins at index {index}; "
-        "restore the others alike, then start them all"
+        f"Restored node {serving.peer_id} of cluster {serving.cluster!r} at log index {index}. "
+        "Restore the other nodes in the same way, then start all nodes."
     )
 
 
 _COLUMNS = ("id", "role", "is_leader", "is_connected", "peer_address", "client_address")
 
 members = typer.Typer(
-    help="""Show the members of the group, or add, promote and remove them.
+    help="""List, add, promote or remove the nodes of the cluster.
 
     Example: onceflow meta members -o json
     """,
     invoke_without_command=True,
 )
 
-MemberId = Annotated[int, typer.Argument(metavar="ID", min=1, help="The member's number.")]
+MemberId = Annotated[int, typer.Argument(metavar="ID", min=1, help="The node id.")]
 
 
 @members.callback()
@@ -147,7 +149,7 @@ MemberId = Annotated[int, typer.Argument(metavar="ID", min=1, help="The member's
 def show_members(
     connection: Connection, ctx: typer.Context, output: OutputOption = "table"
 ) -> None:
-    """Show the members, as the first member that answers knows them."""
+    """List the nodes, as seen by the first node that responds."""
     if ctx.invoked_subcommand is None:
         print_result(ask_status(connection)["members"], output, _print_members)
 
@@ -160,44 +162,44 @@ def add(
         str,
         typer.Argument(
             metavar="ID=PEER,CLIENT",
-            help="The member's number, its address for other members, and its address for clients.",
+            help="The node's id, its peer address (for other nodes) and its client address.",
         ),
     ],
 ) -> None:
-    """Add a member. It receives the log, but does not vote yet.
+    """Add a node as a learner, which receives the log but does not vote.
 
-    First start it with 'meta serve --join'. Its number must be new: never
-    reuse the number of another member. Promote it once it has caught up.
+    First start the node with 'meta serve --join'. Its id must be new: never
+    reuse the id of another node. Promote the node once it has caught up.
 
     Example: onceflow meta members add 4=10.0.0.4:7400,10.0.0.4:7401
     """
     peer_id, addresses = parse_member(member)
     _change(connection, "ADD_LEARNER", peer_id, addresses.peer, addresses.client)
-    print_text(f"member {peer_id} was added; it follows. Promote it when it has caught up.")
+    print_text(f"Added node {peer_id} as a learner. Promote it when it has caught up.")
 
 
 @members.command()
 @with_options(Connection)
 def promote(connection: Connection, peer_id: MemberId) -> None:
-    """Let an added member vote.
+    """Promote a learner to a voting node.
 
     Example: onceflow meta members promote 4
     """
     _change(connection, "ADD_VOTER", peer_id)
-    print_text(f"member {peer_id} votes")
+    print_text(f"node {peer_id} is now a voter")
 
 
 @members.command()
 @with_options(Connection)
 def remove(connection: Connection, peer_id: MemberId) -> None:
-    """Remove a member for ever. Its number must never be used again.
+    """Remove a node permanently. Its id must never be reused.
 
-    If the member still runs, stop it only after this command has succeeded.
+    If the node is still running, stop it only after this command has succeeded.
 
     Example: onceflow meta members remove 2
     """
     _change(connection, "REMOVE", peer_id)
-    print_text(f"member {peer_id} was removed; stop it and delete its directory")
+    print_text(f"Removed node {peer_id}. Stop it and delete its data directory.")
 
 
 def _change(

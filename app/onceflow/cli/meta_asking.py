@@ -21,9 +21,9 @@ _SILENCE_S = 3.0
 """Longest wait for the next answer of one member. It is longer than an election takes."""
 
 _ADVICE = {
-    codec.Refusal.NOT_AUTHENTICATED.name: "Give the members' token with --token-file.",
-    codec.Refusal.WRONG_CLUSTER.name: "Correct --endpoints, or name the group with --cluster.",
-    codec.Refusal.WRONG_VERSION.name: "Use the version of onceflow that the members run.",
+    codec.Refusal.NOT_AUTHENTICATED.name: "Pass the cluster's token with --token-file.",
+    codec.Refusal.WRONG_CLUSTER.name: "Check --endpoints and --cluster.",
+    codec.Refusal.WRONG_VERSION.name: "Use the same onceflow version as the nodes.",
 }
 
 
@@ -39,9 +39,10 @@ def run(
             except GroupUnreachable as error:
                 why = "; ".join(f"{address}: {each}" for address, each in client.reasons.items())
                 raise Unreachable(
-                    f"The group did not answer within {connection.timeout_s:g} s ({why or error}). "
-                    "What was asked may still take effect, once. Check --endpoints, and that more "
-                    "than half of the members run and reach each other."
+                    f"The coordinator cluster did not respond within {connection.timeout_s:g} s "
+                    f"({why or error}). The request may still take effect, at most once. Check "
+                    "--endpoints, and that a majority of the nodes are running and can reach each "
+                    "other."
                 ) from error
 
     with told():
@@ -50,13 +51,14 @@ def run(
         except RequestRefused as refused:
             if refused.reason == codec.Refusal.NOT_TAKEN_OVER.name:
                 raise OnceflowError(
-                    f"The transfer failed: {refused}. The group works on, and nothing is lost. See "
-                    "with `onceflow meta members` whether that member is connected and up to date, "
-                    "then repeat."
+                    f"The leadership transfer failed: {refused}. The cluster is still working, "
+                    "and no data was lost. Use `onceflow meta members` to check that the target "
+                    "node is connected and up to date, then try again."
                 ) from refused
-            advice = _ADVICE.get(refused.reason, "Correct the command.")
+            advice = _ADVICE.get(refused.reason, "Check the command's arguments.")
             raise ConfigError(
-                f"The group refuses: {refused}. Nothing was done. {advice}"
+                f"The coordinator cluster rejected the request: {refused}. Nothing was changed. "
+                f"{advice}"
             ) from refused
 
 
@@ -85,7 +87,7 @@ async def answers_of(
         try:
             answer = await asyncio.wait_for(answers.get(), _SILENCE_S)
             if answer is None:
-                raise GroupUnreachable("it closed the connection without an answer")
+                raise GroupUnreachable("the node closed the connection without responding")
             while answer is not None:
                 if isinstance(answer, codec.Refused):
                     raise RequestRefused(answer.detail, answer.refusal.name)
@@ -94,4 +96,4 @@ async def answers_of(
         finally:
             link.abort()
     except (OSError, FrameRefused) as error:
-        raise GroupUnreachable(str(error) or "no answer") from error
+        raise GroupUnreachable(str(error) or "no response") from error

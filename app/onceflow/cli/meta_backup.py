@@ -41,7 +41,10 @@ def take_backup(connection: Connection, file: Path, *, is_stale_enough: bool) ->
     it has the state of any member, and the group is not asked whether that is the latest.
     """
     if file.exists():
-        raise ConfigError(f"{file} exists. Nothing was done. Name another file, or move it away.")
+        raise ConfigError(
+            f"{file} already exists. No backup was taken. Choose another file name, or move the "
+            "existing file."
+        )
     partial = file.with_name(file.name + ".part")
 
     async def take(client: GroupClient) -> int:
@@ -58,16 +61,19 @@ def take_backup(connection: Connection, file: Path, *, is_stale_enough: bool) ->
             else:
                 if index >= client.seen_index:
                     return index
-                client.reasons[str(address)] = f"its state is behind, at index {index}"
+                client.reasons[str(address)] = f"the node is lagging, at log index {index}"
             await asyncio.sleep(_LAG_S)
-        raise GroupUnreachable("no member gave its state in time")
+        raise GroupUnreachable("no node sent its state in time")
 
     try:
         index = run(connection, take)
         size_bytes = partial.stat().st_size
         partial.rename(file)
     except OSError as error:
-        raise ConfigError(f"{partial} cannot be written ({error}); there is no backup.") from error
+        raise ConfigError(
+            f"Cannot write {partial} ({error}). No backup was taken. Check the path, its "
+            "permissions and the free disk space."
+        ) from error
     finally:
         partial.unlink(missing_ok=True)
     return {"file": str(file), "bytes": size_bytes, "index": index}
@@ -89,8 +95,8 @@ async def _receive(answers: AsyncGenerator[Answer], partial: Path) -> int:
             pass  # reading a piece verifies its checksum
     except ConsensusError as error:
         raise Unreachable(
-            f"The member closed the connection before its state was whole ({error}). There is no "
-            "backup. Take it again."
+            f"The node closed the connection before it had sent its complete state ({error}). No "
+            "backup was taken. Try again."
         ) from error
     return header.index
 
@@ -103,8 +109,8 @@ def restore_backup(options: ServerOptions, file: Path) -> int:
     """
     if options.directory.exists() and any(options.directory.iterdir()):
         raise ConfigError(
-            f"{options.directory} is not empty. Nothing was done. Move it away: a restored member "
-            "begins anew, and must not take up what another one had promised."
+            f"{options.directory} is not empty. Nothing was restored. Move the directory away: a "
+            "restored node must start from scratch, without the votes and log of an earlier node."
         )
     state = ReplicatedState(GroupMachine())
     try:
@@ -112,7 +118,7 @@ def restore_backup(options: ServerOptions, file: Path) -> int:
         state.restore(pieces)
     except ConsensusError as error:
         raise DataAtRisk(
-            f"The backup {file} cannot be used: {error} Nothing was made. Take another backup."
+            f"The backup {file} cannot be used: {error} Nothing was restored. Use another backup."
         ) from error
     state.forget_sessions()
     with told():

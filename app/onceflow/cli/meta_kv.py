@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 Answer = TypeVar("Answer")
 
 app = typer.Typer(
-    help="A small key-value store in the group, for administration and tests.",
+    help="Use the coordinator cluster's small key-value store, for administration and tests.",
     no_args_is_help=True,
-    epilog="Exit codes: 0 done, 1 the key is missing or the comparison failed, 2 usage, 3 the "
-    "group does not answer.",
+    epilog="Exit codes: 0 success; 1 the key does not exist or the comparison failed; 2 usage "
+    "error; 3 the coordinator cluster is unreachable.",
 )
 
 Key = Annotated[str, typer.Argument(help="The key.")]
@@ -35,9 +35,9 @@ _Consistency = Annotated[
     Literal["linearizable", "session", "stale"],
     typer.Option(
         "--consistency",
-        help="linearizable: the result includes every write that was confirmed before. "
-        "session: it includes all writes up to --min-index. stale: the state of the member that "
-        "answers, at most --max-age-ms old if that is given.",
+        help="linearizable: the result includes every write that was acknowledged before the "
+        "read. session: the result includes all writes up to --min-index. stale: the result is "
+        "the local state of the node that responds, no older than --max-age-ms if that is set.",
     ),
 ]
 
@@ -50,7 +50,7 @@ def put(
     value: Annotated[str, typer.Argument(help="The value.")],
     output: OutputOption = "table",
 ) -> None:
-    """Set a key. The command retries until the group answers; the write takes effect once.
+    """Set a key. The command retries until the cluster responds; the write is applied once.
 
     Example: onceflow meta kv put greeting hello
     """
@@ -65,20 +65,24 @@ def cas(
     connection: Connection,
     key: Key,
     expected: Annotated[
-        str, typer.Argument(help="Value that the key must have now, or version with --by version.")
+        str,
+        typer.Argument(
+            help="The expected current value, or the expected version with --by version."
+        ),
     ],
     value: Annotated[str, typer.Argument(help="The value to set.")],
     by: Annotated[
         Literal["value", "version"],
         typer.Option(
-            "--by", help="Compare the value or the version. Version 0: the key must not exist yet."
+            "--by",
+            help="Compare the value or the version. Version 0 means that the key must not exist.",
         ),
     ] = "value",
     output: OutputOption = "table",
 ) -> None:
     """Compare and set: change a key only if it has the expected value or version.
 
-    Exit code 1: it does not have it, and nothing was changed.
+    If the comparison fails, nothing is changed and the exit code is 1.
 
     Example: onceflow meta kv cas greeting hello goodbye
     """
@@ -89,14 +93,14 @@ def cas(
     elif expected.isascii() and expected.isdigit():
         command = CompareVersion(key.encode(), int(expected), value.encode())
     else:
-        raise typer.BadParameter(f"{expected!r} is not a version, a number from 0 up")
+        raise typer.BadParameter(f"{expected!r} is not a valid version (a non-negative integer)")
     _write(connection, command, output)
 
 
 @app.command()
 @with_options(Connection)
 def delete(connection: Connection, key: Key, output: OutputOption = "table") -> None:
-    """Delete a key. Exit code 1: there is no such key.
+    """Delete a key. The exit code is 1 if the key does not exist.
 
     Example: onceflow meta kv delete greeting
     """
@@ -116,18 +120,20 @@ def get(
         typer.Option(
             "--min-index",
             min=0,
-            help="With session: the 'index' of an earlier answer (see -o json).",
+            help="With --consistency session: the 'index' of an earlier response (see -o json).",
         ),
     ] = 0,
     max_age_ms: Annotated[
         int,
         typer.Option(
-            "--max-age-ms", min=0, help="With stale: the greatest age, in ms. 0: any age."
+            "--max-age-ms",
+            min=0,
+            help="With --consistency stale: the maximum age in ms. 0 means no limit.",
         ),
     ] = 0,
     output: OutputOption = "table",
 ) -> None:
-    """Print the value of a key. Exit code 1: there is no such key.
+    """Print the value of a key. The exit code is 1 if the key does not exist.
 
     Example: onceflow meta kv get greeting --consistency stale
     """
@@ -142,7 +148,7 @@ def get(
         # In a pipe or file it is the value itself, to the byte.
         typer.echo(readable(value) if sys.stdout.isatty() else value)
     if value is None:
-        say(f"there is no key {key!r}")
+        say(f"key {key!r} does not exist")
         raise typer.Exit(1)
 
 
@@ -151,10 +157,12 @@ def get(
 def scan(
     connection: Connection,
     prefix: Annotated[
-        str, typer.Argument(help="List only keys that begin with this. Default: all.")
+        str, typer.Argument(help="List only keys with this prefix. Default: all keys.")
     ] = "",
-    after: Annotated[str, typer.Option(help="Begin after this key, to get the next page.")] = "",
-    limit: Annotated[int, typer.Option(min=1, max=1_000, help="Most keys on a page.")] = 1_000,
+    after: Annotated[str, typer.Option(help="Start after this key, to get the next page.")] = "",
+    limit: Annotated[
+        int, typer.Option(min=1, max=1_000, help="Maximum number of keys per page.")
+    ] = 1_000,
     consistency: _Consistency = "linearizable",
     output: OutputOption = "table",
 ) -> None:
@@ -174,7 +182,7 @@ def scan(
     for key, value, version in rows:
         print_text(f"{on_one_line(key)}\t{version}\t{on_one_line(value)}")
     if page.more:
-        say(f"there are more keys: --after {rows[-1][0]!r}")
+        say(f"there are more keys; continue with --after {rows[-1][0]!r}")
 
 
 def _write(connection: Connection, command: Command, output: OutputOption) -> None:
@@ -190,7 +198,7 @@ def _write(connection: Connection, command: Command, output: OutputOption) -> No
     if isinstance(result, kv.Refused):
         raise typer.BadParameter(result.reason)
     if not isinstance(result, kv.Written | kv.Mismatch | kv.Deleted):
-        raise typer.BadParameter(f"the group answers {result}")
+        raise typer.BadParameter(f"unexpected response from the coordinator cluster: {result}")
     is_done = not isinstance(result, kv.Mismatch) and result.version > 0
     if output == "json":
         shown = {"key": _text(command.key), "done": is_done, "version": result.version}
@@ -198,7 +206,7 @@ def _write(connection: Connection, command: Command, output: OutputOption) -> No
     elif is_done:
         print_text(f"version {result.version}")
     if not is_done:
-        found = f"it has version {result.version}" if result.version else "there is no such key"
+        found = f"it has version {result.version}" if result.version else "the key does not exist"
         say(f"{_text(command.key)!r} was not changed: {found}")
         raise typer.Exit(1)
 
@@ -225,7 +233,7 @@ def _read(
     index, result = run(connection, ask)
     answer = decode_response(result)
     if not isinstance(answer, wanted):
-        raise typer.BadParameter(f"the group refuses: {answer}")
+        raise typer.BadParameter(f"the coordinator cluster rejected the query: {answer}")
     return index, answer
 
 

@@ -40,16 +40,22 @@ FORGET_SESSION_S = 60.0
 _Cluster = Annotated[
     str,
     typer.Option(
-        "--cluster", help="Name of the group. Members and clients of other groups are refused."
+        "--cluster",
+        help="Name of the coordinator cluster. Nodes and clients with a different name are "
+        "rejected.",
     ),
 ]
 TlsFolder = Annotated[
     Path | None,
-    typer.Option("--tls", help=f"Connect with TLS, with {', '.join(TLS_FILES)} from this folder."),
+    typer.Option(
+        "--tls", help=f"Connect with TLS, using {', '.join(TLS_FILES)} from this directory."
+    ),
 ]
 TokenFile = Annotated[
     Path | None,
-    typer.Option("--token-file", help="File with the token that clients send to members."),
+    typer.Option(
+        "--token-file", help="File with the token that clients use to authenticate to the nodes."
+    ),
 ]
 
 
@@ -62,14 +68,16 @@ class Connection:
         typer.Option(
             "--endpoints",
             envvar="ONCEFLOW_META_ENDPOINTS",
-            help="Client addresses of members: host:port,host:port. One is enough if it answers.",
+            help="Client addresses of coordinator nodes: host:port,host:port. One reachable node "
+            "is enough.",
         ),
     ] = DEFAULT_ENDPOINT
     cluster: _Cluster = DEFAULT_CLUSTER
     tls: TlsFolder = None
     token_file: TokenFile = None
     timeout_s: Annotated[
-        float, typer.Option("--timeout", min=0.1, help="Seconds to wait for the group's answer.")
+        float,
+        typer.Option("--timeout", min=0.1, help="Seconds to wait for a response from the cluster."),
     ] = 10.0
 
     def options(self) -> ClientOptions:
@@ -85,40 +93,41 @@ class Serving:
     """Options with which a member runs."""
 
     directory: Annotated[
-        Path, typer.Option("--dir", help="Data directory. Each member needs its own.")
+        Path, typer.Option("--dir", help="Data directory. Each node needs its own.")
     ]
     peer_id: Annotated[
         int,
-        typer.Option("--id", min=1, help="The member's number. Never give it to another member."),
+        typer.Option("--id", min=1, help="The node id. Never reuse it for another node."),
     ] = 1
     member: Annotated[
         list[str] | None,
         typer.Option(
             "--member",
             metavar="ID=PEER,CLIENT",
-            help="A member's number, its address for other members, and its address for clients. "
-            "Repeat the option for each member, and give all members the same list. "
-            f"Default: {DEFAULT_MEMBER}.",
+            help="A node's id, its peer address (for other nodes) and its client address. Repeat "
+            "the option for each node, and pass the same list to all nodes. Default: "
+            f"{DEFAULT_MEMBER}.",
         ),
     ] = None
     listen: Annotated[
         str | None,
         typer.Option(
             metavar="PEER,CLIENT",
-            help="Listen at these addresses instead of those in --member.",
+            help="Listen on these addresses instead of the node's addresses in --member.",
         ),
     ] = None
     joining: Annotated[
         bool,
         typer.Option(
             "--join",
-            help="Start empty, and wait until 'meta members add' adds it to an existing group.",
+            help="Start with no state, and wait until 'meta members add' adds this node to an "
+            "existing cluster.",
         ),
     ] = False
     engine: Annotated[
         Literal["raft", "paxos"],
         typer.Option(
-            help="Consensus protocol. It must be the same on all members, and can never change."
+            help="Consensus protocol. It must be the same on all nodes and cannot be changed later."
         ),
     ] = "raft"
     cluster: _Cluster = DEFAULT_CLUSTER
@@ -126,14 +135,14 @@ class Serving:
         Path | None,
         typer.Option(
             "--peer-tls",
-            help=f"Use mutual TLS between members, with {', '.join(TLS_FILES)} from this folder.",
+            help=f"Use mutual TLS between nodes, with {', '.join(TLS_FILES)} from this directory.",
         ),
     ] = None
     client_tls: Annotated[
         Path | None,
         typer.Option(
             "--client-tls",
-            help="Use mutual TLS with clients, with the same three files from this folder.",
+            help=f"Use mutual TLS for clients, with {', '.join(TLS_FILES)} from this directory.",
         ),
     ] = None
     token_file: TokenFile = None
@@ -142,7 +151,8 @@ class Serving:
         typer.Option(
             "--snapshot-log-bytes",
             min=4096,
-            help="Replace the log by a snapshot after this many bytes of commands. Default: 64 MB.",
+            help="Take a snapshot and compact the log after this many bytes of commands. Default: "
+            "64 MB.",
         ),
     ] = None
     trace: Annotated[
@@ -166,7 +176,7 @@ class Serving:
         typer.Option(
             "--http-tls-cert",
             envvar="ONCEFLOW_HTTP_TLS_CERT",
-            help="Serve --http with TLS. PEM file with the certificate.",
+            help="PEM file with a certificate. Enables TLS for --http.",
         ),
     ] = None
     http_tls_key: Annotated[
@@ -174,7 +184,7 @@ class Serving:
         typer.Option(
             "--http-tls-key",
             envvar="ONCEFLOW_HTTP_TLS_KEY",
-            help="PEM file with the key of that certificate.",
+            help="PEM file with the private key for --http-tls-cert.",
         ),
     ] = None
     http_token_file: Annotated[
@@ -182,7 +192,8 @@ class Serving:
         typer.Option(
             "--http-token-file",
             envvar="ONCEFLOW_HTTP_TOKEN_FILE",
-            help="File with the token that readers of --http must send. Probes need none.",
+            help="File with the token that clients of --http must send. Health probes do not need "
+            "it.",
         ),
     ] = None
     http_token: Annotated[
@@ -190,7 +201,8 @@ class Serving:
         typer.Option(
             "--http-token",
             envvar="ONCEFLOW_HTTP_TOKEN",
-            help="The token itself. Set it in the environment: other users can read command lines.",
+            help="The token for --http. Prefer the environment variable, because other users can "
+            "read command lines.",
         ),
     ] = field(default=None, repr=False)
     http_exposure: Annotated[
@@ -224,8 +236,8 @@ class Serving:
         members = dict(map(parse_member, self.member or [DEFAULT_MEMBER]))
         if self.listen is None and self.peer_id not in members:
             raise ConfigError(
-                f"Member {self.peer_id} is not among --member {sorted(members)}. Nothing was "
-                "started. Add it there, or say with --listen where it listens."
+                f"Node {self.peer_id} is not in the --member list {sorted(members)}. The node was "
+                "not started. Add it to the list, or specify its addresses with --listen."
             )
         listen = members[self.peer_id] if self.listen is None else parse_pair(self.listen)
         with told():
@@ -246,7 +258,7 @@ class Serving:
 
 def parse_member(text: str) -> tuple[int, MemberAddresses]:
     """Parse ``ID=PEER,CLIENT``."""
-    what = f"member: ID=PEER,CLIENT, as in {DEFAULT_MEMBER}"
+    what = f"node specification (ID=PEER,CLIENT, for example {DEFAULT_MEMBER})"
     number, pair = parts_of(text, "0*([1-9][0-9]*)=(.*)", what)
     return int(number), parse_pair(pair)
 
@@ -256,8 +268,7 @@ def parse_pair(text: str) -> MemberAddresses:
     from onceflow_consensus.transport.addresses import MemberAddresses, parse_address
 
     what = (
-        "pair of addresses: PEER,CLIENT, the one for members and the one for clients, as in "
-        "10.0.0.1:7400,10.0.0.1:7401"
+        "pair of peer and client addresses (PEER,CLIENT, for example 10.0.0.1:7400,10.0.0.1:7401)"
     )
     peer, client = parts_of(text, "([^,]*),(.*)", what)
     with told():

@@ -84,8 +84,8 @@ def _traced(trace: Path | None) -> Generator[Callable[..., Replica]]:
         file = TraceFile(trace)
     except OSError as error:
         raise ConfigError(
-            f"The trace file {trace} cannot be written ({error}). Nothing was started. Correct "
-            "the path of --trace."
+            f"Cannot write the trace file {trace} ({error}). The node was not started. Check the "
+            "path given with --trace."
         ) from error
     with closing(file):
         yield partial(start_traced_replica, trace=file)
@@ -111,12 +111,12 @@ async def _run(
         member = await start_member(options, machine, start)
     except OSError as error:
         raise ConfigError(
-            f"{options.listen.peer} or {options.listen.client} cannot be listened on ({error}). "
-            "Nothing was started. Stop what listens there, or correct the addresses."
+            f"Cannot listen on {options.listen.peer} or {options.listen.client} ({error}). The "
+            "node was not started. Stop the process that uses the port, or change the addresses."
         ) from error
     say(
-        f"member {options.peer_id} of {options.cluster_id!r} ({options.engine.value}) answers "
-        f"clients at {options.listen.client}"
+        f"node {options.peer_id} of cluster {options.cluster_id!r} ({options.engine.value}) is "
+        f"listening for clients on {options.listen.client}"
     )
     publishing = asyncio.create_task(_publish(member, show))
     ending = asyncio.create_task(ended.wait())
@@ -138,7 +138,7 @@ async def _publish(member: Member, show: Show) -> None:
         show(member)
         if told_of != (status.term, raft_leader):
             told_of = (status.term, raft_leader)
-            leads = "nobody leads" if raft_leader is None else f"member {raft_leader} leads"
+            leads = "no leader" if raft_leader is None else f"node {raft_leader} is the leader"
             say(f"term {status.term}: {leads}")
         await asyncio.sleep(_PUBLISH_S)
 

@@ -61,7 +61,7 @@ def with_options(
 
 
 EachOption = Annotated[
-    bool, typer.Option("--all", help="Show each partition, also if there are many.")
+    bool, typer.Option("--all", help="Show every partition, even if there are many.")
 ]
 
 PARTITIONS_SHOWN: Final = 20
@@ -75,10 +75,15 @@ PartitionOption = Annotated[
 ]
 ExecuteOption = Annotated[
     bool,
-    typer.Option("--execute", help="Do it. Without this, the command only shows what it would do."),
+    typer.Option(
+        "--execute", help="Apply the changes. Without this option, the command is a dry run."
+    ),
 ]
 ByOption = Annotated[
-    str, typer.Option("--by", envvar=["USER", "LOGNAME"], help="Your name, to note who did it.")
+    str,
+    typer.Option(
+        "--by", envvar=["USER", "LOGNAME"], help="Your name, which is recorded with the change."
+    ),
 ]
 
 
@@ -86,7 +91,7 @@ def parts_of(text: str, form: str, what: str) -> tuple[str, ...]:
     """Return the groups that the regular expression ``form`` finds in an argument."""
     found = re.fullmatch(form, text)
     if found is None:
-        raise ConfigError(f"{text!r} is no {what}. Nothing was changed.")
+        raise ConfigError(f"{text!r} is not a valid {what}. Nothing was changed.")
     return found.groups()
 
 
@@ -108,8 +113,8 @@ def read_moment_ms(text: str) -> int:
         return texts.read_moment_ms(text)
     except ValueError:
         raise ConfigError(
-            f"{text!r} is no time: ISO 8601 with its zone as in 2026-01-31T15:00:00Z, milliseconds "
-            "since 1970, or how long ago as in 15m, 2h or 3d. Nothing was done."
+            f"{text!r} is not a valid time. Nothing was changed. Use 'now', ISO 8601 with a time "
+            "zone (2026-01-31T15:00:00Z), milliseconds since 1970, or an age (15m, 2h, 3d)."
         ) from None
 
 
@@ -117,13 +122,16 @@ def read_span_ms(text: str) -> int:
     """Parse how long something lasts, as in ``5m``."""
     span_ms = texts.read_span_ms(text)
     if not span_ms:
-        raise ConfigError(f"{text!r} is no length of time, as 30s, 5m or 2h. Nothing was done.")
+        raise ConfigError(
+            f"{text!r} is not a valid duration. Nothing was changed. Use a positive duration such "
+            "as 30s, 5m or 2h."
+        )
     return span_ms
 
 
 def span_option(name: str, what: str) -> Any:
     """Return an option that takes a length of time, and gives it in ms."""
-    help_text = f"{what}: 30s, 5m, 2h or 1d."
+    help_text = f"{what}: a duration such as 30s, 5m, 2h or 1d."
     return typer.Option(name, parser=read_span_ms, metavar="SPAN", help=help_text)
 
 

@@ -33,7 +33,7 @@ BrokerOption = Annotated[
     typer.Option(
         "--broker",
         "-b",
-        help="Kafka's address: host:port,host:port. Default: the application's own, or "
+        help="Kafka bootstrap servers: host:port,host:port. Default: the application's broker, or "
         "ONCEFLOW_BROKER if no MODULE:APP is given.",
     ),
 ]
@@ -47,7 +47,7 @@ class TargetOptions:
     timeout_s: Annotated[
         float,
         typer.Option(
-            "--timeout", min=0.5, max=600, help="Seconds to wait for each answer of Kafka."
+            "--timeout", min=0.5, max=600, help="Seconds to wait for each response from Kafka."
         ),
     ] = 10.0
 

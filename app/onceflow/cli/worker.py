@@ -22,8 +22,8 @@ Processes = Annotated[
         "-p",
         min=1,
         max=WORKER_PROCESSES_MAX,
-        help="Number of worker processes, each with its own data directory and ports. Default: the "
-        "setting processes, which is 1.",
+        help="Number of worker processes, each with its own data directory and ports. Default: "
+        "the 'processes' setting (1 if unset).",
     ),
 ]
 
@@ -43,8 +43,9 @@ def worker(
         bool,
         typer.Option(
             "--until-end",
-            help="End by itself: read all input to its present end and what comes of it, close all "
-            "windows with grace, commit. The exit code is 0 only if all of that is done.",
+            help="Bounded run (backfill): process the input up to its current end, including the "
+            "records that this produces, close all windows that have a grace period, commit and "
+            "exit. The exit code is 0 only if all of that succeeded.",
         ),
     ] = False,
     after: Annotated[
@@ -52,8 +53,8 @@ def worker(
         typer.Option(
             "--after",
             metavar="ID",
-            help="Follow the application with this id, silently, as its next version. 'onceflow "
-            "succession' lets it take over.",
+            help="Blue/green upgrade: run in shadow mode as the next version of the application "
+            "with this id. Use 'onceflow succession' to cut over.",
         ),
     ] = None,
     renamed: Annotated[
@@ -61,35 +62,38 @@ def worker(
         typer.Option(
             "--renamed",
             metavar="NEW=OLD",
-            help="With --after: a table or agent that has another name there. Give it once for "
-            "each.",
+            help="With --after: a table or agent that has a different name in the old version. "
+            "Repeat the option for each one.",
         ),
     ] = None,
     with_calls: Annotated[
         bool,
         typer.Option(
             "--with-calls",
-            help="With --after or --into: let agents call services, although these are called "
-            "again for all records of the past.",
+            help="With --after or --into: allow agents to call external services. The calls are "
+            "repeated for every record that is reprocessed.",
         ),
     ] = False,
     into: Annotated[
         str | None,
         typer.Option(
             "--into",
-            metavar="END",
-            help="Read all input from the beginning, and write elsewhere: the application's id, "
-            "the topics it sends to, and tables and folders of sinks get this end, such as _v2.",
+            metavar="SUFFIX",
+            help="Reprocess all input from the beginning into separate outputs. This suffix, such "
+            "as _v2, is appended to the application id, the output topics, and the tables and "
+            "directories of sinks.",
         ),
     ] = None,
     log_level: LogLevelOption = "info",
 ) -> None:
     """Run workers of an application until SIGTERM or Ctrl-C.
 
-    On SIGTERM or Ctrl-C, workers finish the records in hand, commit, and stop.
+    On SIGTERM or Ctrl-C, workers shut down gracefully: they finish the records
+    in flight, commit and exit.
 
-    Several processes run under a supervisor. It restarts a worker that died,
-    waiting longer each time. If one ends with exit code 2 or 4, it stops all.
+    With more than one process, a supervisor restarts crashed workers with
+    exponential backoff. If a worker exits with code 2 or 4, the supervisor
+    stops all workers. See app/docs/running.md.
 
     Example: onceflow worker shop:app --processes 4
     """
@@ -99,10 +103,15 @@ def worker(
         if renamed:
             os.environ["ONCEFLOW_RENAMED"] = ",".join(renamed)
     if into is not None:
-        if after is not None or not re.fullmatch(r"[A-Za-z0-9._-]{1,50}", into):
+        if after is not None:
             raise ConfigError(
-                f"--into {into} is no end of names as _v2 is, or came with --after, which writes "
-                "where the old version does. Nothing was started. Correct it."
+                "--into cannot be combined with --after, which writes to the same outputs as the "
+                "old version. No workers were started. Remove one of the two options."
+            )
+        if not re.fullmatch(r"[A-Za-z0-9._-]{1,50}", into):
+            raise ConfigError(
+                "--into needs a suffix of 1 to 50 letters, digits, '.', '_' or '-', such as _v2; "
+                f"got {into!r}. No workers were started."
             )
         os.environ[INTO] = into
     if after is not None or into is not None:

@@ -314,7 +314,7 @@ class AppRecord:
         dropped = rows.pop((incarnation, commit_epoch))
         invariant(
             dropped.state is TxnState.ENDED and not dropped.heuristics,
-            "INV-META-2: what is in doubt or heuristic is never dropped",
+            "INV-META-2: in-doubt and heuristic transactions are never dropped",
             transaction=(incarnation, commit_epoch),
         )
         self._forget(incarnation, commit_epoch)

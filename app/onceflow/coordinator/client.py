@@ -95,8 +95,9 @@ class CoordinatorClient:
                     response = decode_response(await self._submit(command))
             except TimeoutError:
                 raise Unreachable(
-                    "The coordinator's group did not answer in time. What was told may still take "
-                    "effect. Check that more than half of its members run and reach each other."
+                    "The coordinator cluster did not respond in time. The request may still take "
+                    "effect. Check that a majority of its nodes are running and can reach each "
+                    "other."
                 ) from None
             except msgspec.DecodeError as error:
                 raise _not_a_record(error) from error
@@ -194,20 +195,22 @@ class CoordinatorClient:
     @property
     def _opened(self) -> GroupClient:
         if self._group is None:
-            raise OnceflowError("The client is not open. Use it within 'async with'.")
+            raise OnceflowError(
+                "The coordinator client is not open. Use it in an 'async with' block."
+            )
         return self._group
 
 
 def _not_a_record(error: Exception) -> OnceflowError:
     return OnceflowError(
-        f"The group answers what no record of transactions does ({error}). Its members may be of a "
-        "version that keeps none: upgrade them first, then the workers."
+        f"The coordinator cluster sent an unexpected response ({error}). Its nodes may run an "
+        "onceflow version that has no transaction log. Upgrade the nodes first, then the workers."
     )
 
 
 def _declined(answer: object) -> RecordDeclines:
-    reason = answer.reason if isinstance(answer, Declined) else f"it answered {answer}"
-    return RecordDeclines(f"The coordinator's record declines: {reason}.")
+    reason = answer.reason if isinstance(answer, Declined) else f"unexpected response {answer}"
+    return RecordDeclines(f"The coordinator rejected the request: {reason}.")
 
 
 ROLES = {

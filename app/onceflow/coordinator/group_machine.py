@@ -81,7 +81,9 @@ class GroupMachine:
             keys.restore(_part_of(parts, _KEYS))
             record.restore(_part_of(parts, _RECORD))
             if next(parts, None) is not None:
-                raise SnapshotUnreadable("it holds more than this program knows")
+                raise SnapshotUnreadable(
+                    "it contains data that this onceflow version does not support"
+                )
         else:
             keys.restore(chain([first], source))
         self._keys, self._record = keys, record
@@ -101,8 +103,8 @@ def _reads_both(first: bytes) -> bool:
         return False
     if header.version != STATE_VERSION:
         raise SnapshotUnreadable(
-            f"it is of format {header.version} and this program reads {STATE_VERSION}; nothing was "
-            "changed. Start it with the version that wrote it."
+            f"it has format {header.version}, but this onceflow version reads format "
+            f"{STATE_VERSION}. Nothing was changed. Start the node with the version that wrote it."
         )
     return True
 

@@ -77,7 +77,7 @@ _NUMBER_MAX = (1 << 63) - 1
 def fault_of(told: Told) -> str | None:
     """Return why a command is declined, None if it is within all bounds."""
     if len(told.changes) > limits.COORDINATOR_CHANGES_MAX:
-        return f"a command has at most {limits.COORDINATOR_CHANGES_MAX} changes"
+        return f"a command can have at most {limits.COORDINATOR_CHANGES_MAX} changes"
     faults = [*_name("scope", told.scope), *_name("app", told.app), *_number(told.told_unix_ms)]
     for change in told.changes:
         faults.extend(_faults(change))
@@ -126,36 +126,36 @@ def _faults_of_epoch(
 
 def _name(what: str, value: str) -> Iterator[str]:
     if not 0 < len(value.encode()) <= limits.COORDINATOR_NAME_BYTES_MAX:
-        yield f"{what} has 1 to {limits.COORDINATOR_NAME_BYTES_MAX} bytes"
+        yield f"{what} must be 1 to {limits.COORDINATOR_NAME_BYTES_MAX} bytes long"
 
 
 def _text(value: str) -> Iterator[str]:
     if len(value.encode()) > limits.COORDINATOR_TEXT_BYTES_MAX:
-        yield f"a text has at most {limits.COORDINATOR_TEXT_BYTES_MAX} bytes"
+        yield f"a string can be at most {limits.COORDINATOR_TEXT_BYTES_MAX} bytes long"
 
 
 def _number(value: int) -> Iterator[str]:
     if not 0 <= value <= _NUMBER_MAX:
-        yield f"{value} is no number from 0 to 2^63 - 1"
+        yield f"{value} is not an integer from 0 to 2^63 - 1"
 
 
 def _partitions(count: int) -> Iterator[str]:
     if count > limits.COORDINATOR_PARTITIONS_MAX:
-        yield f"at most {limits.COORDINATOR_PARTITIONS_MAX} partitions"
+        yield f"at most {limits.COORDINATOR_PARTITIONS_MAX} partitions are allowed"
 
 
 def _participants(names: list[str]) -> Iterator[str]:
     # A branch is two names, its participant's and its own.
     if len(names) > 2 * limits.COORDINATOR_PARTICIPANTS_MAX:
-        yield f"at most {limits.COORDINATOR_PARTICIPANTS_MAX} participants"
+        yield f"at most {limits.COORDINATOR_PARTICIPANTS_MAX} participants are allowed"
     for name in names:
-        yield from _name("a participant or branch", name)
+        yield from _name("the name of a participant or branch", name)
 
 
 def _lease(lease_ms: int) -> Iterator[str]:
     least_ms, most_ms = limits.COORDINATOR_LEASE_MS_MIN, limits.COORDINATOR_LEASE_MS_MAX
     if not least_ms <= lease_ms <= most_ms:
-        yield f"a lease lasts {least_ms} to {most_ms} ms"
+        yield f"a lease must last {least_ms} to {most_ms} ms"
 
 
 _ANSWERS = msgspec.msgpack.Encoder()
@@ -368,8 +368,8 @@ def _check(header: _Header) -> None:
         raise SnapshotUnreadable(f"it holds {header.machine!r}, not {MACHINE!r}")
     if not 1 <= header.version <= STATE_VERSION:
         raise SnapshotUnreadable(
-            f"it is of format {header.version} and this program reads up to {STATE_VERSION}; "
-            "nothing was changed. Start it with the version that wrote it."
+            f"it has format {header.version}, but this onceflow version reads formats up to "
+            f"{STATE_VERSION}. Nothing was changed. Start the node with the version that wrote it."
         )
 
 
@@ -419,7 +419,7 @@ class CoordinatorMachine:
             return Declined(fault)
         record = self._writable(told.scope, told.app)
         if record is None:
-            return Declined(f"at most {limits.COORDINATOR_APPS_MAX} applications are recorded")
+            return Declined(f"at most {limits.COORDINATOR_APPS_MAX} applications can be recorded")
         when = When(index, self._content.log_time_ms, told.told_unix_ms)
         outcomes: list[ChangeResult] = []
         for change in told.changes:

@@ -83,11 +83,13 @@ def read_token(file: Path | None) -> str:
         token = text_of(file.read_bytes()).strip()
     except (OSError, ValueError) as error:
         raise ConfigError(
-            f"The token file {file} cannot be read ({error}). Nothing was done. Correct the path, "
-            "the file or its permissions."
+            f"The token file {file} cannot be read ({error}). Nothing was changed. Check the "
+            "path, the file's content and its permissions."
         ) from error
     if not token:
-        raise ConfigError(f"The token file {file} is empty. Nothing was done. Write a token in it.")
+        raise ConfigError(
+            f"The token file {file} is empty. Nothing was changed. Write the token to the file."
+        )
     return token
 
 

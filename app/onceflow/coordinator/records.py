@@ -334,8 +334,9 @@ class Records:
             LogEvent.COORDINATOR_REFUSED,
             change=repr(change)[:_SHOWN],
             reason=reason,
-            meaning="the record lacks it, or the opposite decision stands recorded and a person "
-            "must look; what Kafka decided holds",
+            meaning="the coordinator's transaction log is missing this change, or holds the "
+            "opposite decision, which needs manual investigation; the outcome in Kafka is "
+            "authoritative. See app/docs/in-doubt.md.",
         )
 
     def _failed(self, error: OnceflowError) -> None:
@@ -344,8 +345,8 @@ class Records:
                 LogEvent.COORDINATOR_UNREACHABLE,
                 error=str(error),
                 waiting=self.waiting,
-                meaning="records are processed and committed without it; what happened meanwhile "
-                "is told later, as far as there is room",
+                meaning="processing and commits continue without the coordinator; updates for its "
+                "transaction log are buffered, up to a limit, and sent when it is available again",
             )
         self.is_connected, self._was_failing = False, True
         self._measure()

@@ -466,14 +466,14 @@ def decode_query(question: bytes) -> Query:
 
 def _decoded(payload: bytes, decoder: msgspec.msgpack.Decoder[T], what: str) -> T:
     if payload[:1] != LEAD or len(payload) < len(_PREFIX):
-        raise NotUnderstood("not of the coordinator")
+        raise NotUnderstood("not a coordinator message")
     version = payload[1]
     if not 1 <= version <= FORMAT_VERSION:
         raise NotUnderstood(
-            f"format {version} is not known here, only up to {FORMAT_VERSION}; upgrade all members "
-            "of the group before the workers"
+            f"format {version} is not supported by this node, which reads formats up to "
+            f"{FORMAT_VERSION}; upgrade all coordinator nodes before the workers"
         )
     try:
         return decoder.decode(payload[len(_PREFIX) :])
     except msgspec.DecodeError as error:
-        raise NotUnderstood(f"not a {what} of the coordinator: {error}") from error
+        raise NotUnderstood(f"not a valid coordinator {what}: {error}") from error

@@ -67,7 +67,7 @@ class Changes:
         switch = cast.switch
         publishing = asyncio.create_task(publish_flights(self._config, flights))
         await course.until(lambda: course.former.flights_done >= len(flights) // 2)
-        tell(f"{APP_ID} is to take over: other windows, and another key for aircraft")
+        tell(f"blue/green upgrade to {APP_ID}, which has different windows and a new aircraft key")
         switch.start()
         while (code := await off_loop(lambda: switch.wait(LOOK_S / 10))) != 0:
             if self._kills > 1 > course.kills and _FINISHES in cast.former.log():
@@ -76,7 +76,9 @@ class Changes:
             if code and _TAKEN_BACK in switch.log_tail():
                 switch.start()
             elif code:
-                raise WorkerEnded(f"onceflow succession ended with {code}:\n{switch.log_tail()}")
+                raise WorkerEnded(
+                    f"onceflow succession exited with code {code}:\n{switch.log_tail()}"
+                )
         tell(re.findall(f"{APP_ID} speaks; .*", switch.log())[-1])
         await publishing
         for process in (cast.former, cast.heir):
@@ -90,7 +92,7 @@ class Changes:
         course, config = self._course, self._config
         early, moving, late = (len(flights) * tenths // 10 for tenths in _TENTHS)
         workers, watch, tell = course.cast.workers, course.watch, course.display.tell
-        tell(f"from {PARTITIONS} to {count} partitions, while flights come")
+        tell(f"rescaling from {PARTITIONS} to {count} partitions while flights are being published")
         await self._grow(kills=0)
 
         async def publish() -> None:
@@ -104,7 +106,7 @@ class Changes:
             if await self._grow(kills=min(self._kills, _COMMAND_KILLS)):
                 break
             workers.start()
-        tell("all rows have moved, and a producer still knows the old partitions only")
+        tell("state is redistributed; one producer still uses the old partition count")
         workers.start()
         await publish_flights(config, flights[moving:late])
         await publish_flights(config, flights[late:], known=PARTITIONS)
@@ -125,7 +127,9 @@ class Changes:
                 code = await off_loop(lambda: command.wait(LOOK_S / 10))
             if code is None:
                 command.kill()
-                self._course.display.tell("the command killed by SIGKILL while it moved rows")
+                self._course.display.tell(
+                    "killed onceflow rescale with SIGKILL while it was moving state"
+                )
                 kill += 1
             elif code == 0:
                 return True
@@ -136,4 +140,6 @@ class Changes:
                 elif code == _NOT_YET and _START_WORKERS in said:
                     return False
                 else:
-                    raise WorkerEnded(f"onceflow rescale ended with {code}:\n{command.log_tail()}")
+                    raise WorkerEnded(
+                        f"onceflow rescale exited with code {code}:\n{command.log_tail()}"
+                    )

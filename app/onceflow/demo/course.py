@@ -97,10 +97,12 @@ class Course:
             await asyncio.sleep(LOOK_S)
             await self.look()
         member.kill()
-        self.display.tell(f"{member.name} of the group killed by SIGKILL")
+        self.display.tell(f"killed coordinator {member.name} with SIGKILL")
         if workers.restarts:
             self.watch.note_kill(at_s, incarnation)
-            await self._recovered("worker 0 killed by SIGKILL between prepare and decision")
+            await self._recovered(
+                "killed worker 0 with SIGKILL between the sink's prepare and the Kafka commit"
+            )
         else:
             self._deaths -= 1
             await self.kill(0)
@@ -112,7 +114,7 @@ class Course:
         self.watch.note_kill(time.monotonic(), incarnation)
         await off_loop(self.cast.heir.kill)
         self.cast.heir.start()
-        await self._recovered("the new version's worker killed by SIGKILL while it takes over")
+        await self._recovered("killed the new version's worker with SIGKILL during the cutover")
 
     async def kill(self, number: int) -> None:
         """Kill a worker, and wait until all partitions make progress.
@@ -130,13 +132,13 @@ class Course:
         self._deaths += 1
         self.watch.note_kill(time.monotonic(), workers.incarnation(number))
         os.kill(workers.pid(number), signal.SIGKILL)
-        await self._recovered(f"worker {number} killed by SIGKILL")
+        await self._recovered(f"killed worker {number} with SIGKILL")
 
     async def _recovered(self, how: str) -> None:
         self.display.tell(how)
         await self.until(lambda: not self.watch.is_recovering())
         recovery_s = self.watch.kills[-1].recovery_s or 0.0
-        self.display.tell(f"all partitions go on after {recovery_s:.1f} s")
+        self.display.tell(f"all partitions resumed after {recovery_s:.1f} s")
 
     async def look(self) -> None:
         """Read the offsets once. See ``until``."""
@@ -149,15 +151,16 @@ class Course:
         if sum(each.restarts for each in every) > self._deaths:
             tails = "\n".join(f"{each.log_path}:\n{each.log_tail()}" for each in every)
             raise WorkerEnded(
-                f"a worker ended though nobody killed it, and was started again. From {tails}"
+                "A worker exited unexpectedly and was restarted, so the demo was aborted. Last "
+                f"lines of the worker logs:\n{tails}"
             )
-        self.display.show(watch.flights_done, f"{self.commits:,} commits, {self.kills} kills")
+        self.display.show(watch.flights_done, f"commits: {self.commits:,}, kills: {self.kills}")
         now_s = time.monotonic()
         if self.commits != self._last_look[0]:
             self._last_look = (self.commits, now_s)
         elif now_s - self._last_look[1] > _STANDSTILL_S_MAX:
             tails = "\n".join(each.log_tail() for each in every)
             raise Unreachable(
-                f"nothing was committed for {_STANDSTILL_S_MAX:.0f} s; the run is given up. The "
-                f"ends of the workers' logs:\n{tails}"
+                f"No transaction was committed for {_STANDSTILL_S_MAX:.0f} s, so the demo was "
+                f"aborted. Last lines of the worker logs:\n{tails}"
             )

@@ -111,7 +111,7 @@ class PostgresPlace:
                     connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(sql.Literal(gid)))
                 connection.execute(sql.SQL("DROP SCHEMA IF EXISTS {} CASCADE").format(self._schema))
         except Unreachable as error:
-            tell(f"{error}. Drop it by hand: DROP SCHEMA {self.schema} CASCADE")
+            tell(f"{error}. Drop the schema manually: DROP SCHEMA {self.schema} CASCADE")
         else:
             tell(f"dropped the schema {self.schema} in PostgreSQL")
 
@@ -130,13 +130,13 @@ class PostgresPlace:
         except Unreachable as error:
             raise Unfit(str(error)) from error
         if is_standby:
-            raise Unfit("it is a standby, which takes no writes")
+            raise Unfit("the server is a read-only standby")
         if slots < _PREPARED_MIN:
             raise Unfit(
-                f"its max_prepared_transactions is {slots} and should be {_PREPARED_MIN} or more"
+                f"max_prepared_transactions is {slots}, but must be at least {_PREPARED_MIN}"
             )
         if not may_create:
-            raise Unfit("its user may not make a schema in the database")
+            raise Unfit("the user has no permission to create a schema in the database")
 
     @property
     def _schema(self) -> sql.Identifier:
@@ -162,7 +162,7 @@ class PostgresPlace:
                 yield connection
         except psycopg.Error as error:
             said = _plain(error)
-            raise Unreachable(f"PostgreSQL ({self.where}) did not do it: {said}") from error
+            raise Unreachable(f"request to PostgreSQL ({self.where}) failed: {said}") from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,7 +184,7 @@ def find_place(wish: str | None) -> Found:
         ConfigError: the server that was asked for cannot be used.
     """
     if wish == OFF:
-        return Found(None, f"SQLite, as {POSTGRES} says")
+        return Found(None, f"SQLite ({POSTGRES}={OFF})")
     schema = f"onceflow_demo_{secrets.token_hex(4)}"
     try:
         if wish in (None, "", LOCAL):
@@ -194,10 +194,10 @@ def find_place(wish: str | None) -> Found:
         place.require_fit()
     except Unfit as unfit:
         if not wish:
-            return Found(None, f"SQLite; of PostgreSQL on this host: {unfit}")
+            return Found(None, f"SQLite (local PostgreSQL is not usable: {unfit})")
         raise ConfigError(
-            f"the PostgreSQL server of {POSTGRES} cannot be used: {unfit}. Nothing was started. "
-            f"Mend that, or set {POSTGRES}={OFF} for SQLite"
+            f"The PostgreSQL server in {POSTGRES} cannot be used: {unfit}. The demo was not "
+            f"started. Fix the problem, or set {POSTGRES}={OFF} to use SQLite."
         ) from unfit
     return Found(place, f"PostgreSQL ({place.where}); the schema is dropped at the end")
 
@@ -206,14 +206,14 @@ def _local_dsn() -> str:
     for directory in SOCKET_DIRECTORIES:
         if (directory / f".s.PGSQL.{PORT}").exists():
             return f"host={directory} port={PORT} dbname={_DATABASE}"
-    raise Unfit("no server has a socket there")
+    raise Unfit("no server socket was found")
 
 
 def _readable(dsn: str) -> str:
     try:
         conninfo.conninfo_to_dict(dsn)
     except psycopg.ProgrammingError as error:
-        raise Unfit(f"its dsn cannot be read ({without_quotes(_plain(error))})") from None
+        raise Unfit(f"the connection string is invalid ({without_quotes(_plain(error))})") from None
     return dsn
 
 

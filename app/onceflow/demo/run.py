@@ -133,8 +133,8 @@ def run_demo(plan: Plan) -> RunResult:
     found = find_place(os.environ.get(POSTGRES))
     flights = read_flights(directory, plan.flights)
     with Display(len(flights)) as display, ExitStack() as undo:
-        display.tell(f"the hourly statistics go into {found.why}")
-        display.tell(f"computing the truth of {len(flights):,} flights with DuckDB")
+        display.tell(f"writing the hourly statistics to {found.why}")
+        display.tell(f"computing the expected results for {len(flights):,} flights with DuckDB")
         truth = compute_truth(directory, len(flights))
         work = Path(tempfile.mkdtemp(prefix="onceflow-demo-"))
         kept = undo.enter_context(ExitStack())
@@ -142,7 +142,9 @@ def run_demo(plan: Plan) -> RunResult:
         outside = _Outside(work / "sinks", found.place)
         outside.make(undo, display)
         members, coordinator = group_of_three(work)
-        display.tell("a group of three keeps a record of what is in doubt")
+        display.tell(
+            "starting a coordinator cluster of three nodes, which logs in-doubt transactions"
+        )
         for member in members:
             undo.callback(member.kill)
             member.start()
@@ -210,7 +212,7 @@ class _Job:
                 await off_loop(process.stop)
             if self._plan.breakage is Breakage.STALE:
                 await write_stale_rows(self._config)
-            self._display.tell("comparing every report, window and total with the truth")
+            self._display.tell("comparing every report, window and total with the expected results")
             outside = self._outside
             findings = await off_loop(
                 lambda: verify(self._config, truth, outside.directory, outside.place)
@@ -241,13 +243,16 @@ class _Job:
         present = await self._admin.topics([WEATHER, FLIGHTS, REPORTS, WINDOWS])
         if present:
             raise ConfigError(
-                f"topics {', '.join(present)} exist at {self._config.bootstrap_servers} already; "
-                "nothing was changed. The main job counts what is in them, so it wants a Kafka of "
-                f"its own: unset {BROKER_VARIABLE}, or delete them and the topics of the "
-                f"applications {FORMER_ID} and {APP_ID} if they are of no use"
+                f"The demo's topics ({', '.join(present)}) already exist at "
+                f"{self._config.bootstrap_servers}. Nothing was changed. The demo counts the "
+                "records in these topics, so it has to create them itself. Unset "
+                f"{BROKER_VARIABLE} to use a temporary broker, or, if you no longer need them, "
+                f"delete these topics and the topics of the applications {FORMER_ID} and {APP_ID}."
             )
         await make_topics(self._admin)
-        self._display.tell(f"{len(weather):,} hours of weather go into a GlobalTable")
+        self._display.tell(
+            f"loading {len(weather):,} hourly weather observations into a global table"
+        )
         self._cast.former.start()
         await publish_weather(self._config, weather)
         await self._course.until(lambda: bool(self._former.owners))
@@ -259,12 +264,12 @@ class _Job:
     async def _process(self, flights: list[FlightRow]) -> float:
         """Publish and process all flights, with kills on the way; returns the seconds it took."""
         plan, course = self._plan, self._course
-        self._display.tell(f"flights come; {plan.kills} times a worker is killed")
+        self._display.tell(f"publishing flights; worker kills planned: {plan.kills}")
         began_s = time.monotonic()
         changes = Changes(self._config, course, plan.kills)
         part = len(flights) // _FORMER_PART
         await changes.version(flights[:part])
-        self._display.tell(f"onceflow worker --processes {plan.workers}")
+        self._display.tell(f"running onceflow worker --processes {plan.workers}")
         if plan.partitions > PARTITIONS:
             await changes.partitions(flights[part:], plan.partitions)
         else:
@@ -282,13 +287,13 @@ class _Job:
         self._display.figures(
             {
                 "flights": f"{outcome.flights:,} in {outcome.processing_s:.1f} s, "
-                f"{outcome.flights / outcome.processing_s:,.0f} per second with all kills, up to "
-                f"{self._watch.most_per_s:,.0f} between them",
+                f"{outcome.flights / outcome.processing_s:,.0f} per second overall, up to "
+                f"{self._watch.most_per_s:,.0f} between kills",
                 "commits": f"{outcome.commits:,} transactions",
                 "kills survived": f"{outcome.survived} of {outcome.kills}",
-                "recoveries": recoveries or "none",
-                "why not more": "each flight goes through four agents, into tables, a database and "
-                "files; the README's rates are of one agent, per second of its processor",
+                "recovery times": recoveries or "none",
+                "about the rate": "each flight passes through four agents into tables, a database "
+                "and files; the rates in the README are for one agent, per CPU-second",
                 "compared": f"{outcome.findings.rows:,} windows and totals, "
                 f"{outcome.flights:,} reports",
                 **(highlights(truth, directory) if outcome.verified else {}),
@@ -316,6 +321,6 @@ def highlights(truth: Truth, directory: Path) -> dict[str, str]:
     airline = read_airlines(directory)[late]
     return {
         "worst weather": f"{sky}, {sum(minutes[sky]) / len(minutes[sky]):.1f} min mean delay",
-        "latest airline": f"{airline}, {carriers[late][1] / carriers[late][0]:.1f} min mean delay",
+        "worst airline": f"{airline}, {carriers[late][1] / carriers[late][0]:.1f} min mean delay",
         "furthest flown": f"{tail}{model}, {truth.aircraft[furthest][1]:,} miles",
     }

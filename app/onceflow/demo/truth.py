@@ -101,7 +101,7 @@ def compute_truth(directory: Path, flights_max: int) -> Truth:
         import duckdb  # noqa: PLC0415 - an extra, needed by this computation alone
     except ImportError as error:
         raise ConfigError(
-            "DuckDB, which the result is verified with, is not installed; nothing was started. "
+            "DuckDB is not installed. The demo needs it to verify results, and was not started. "
             "Install it with \"pip install 'onceflow[demo]'\""
         ) from error
     with tempfile.TemporaryDirectory(prefix="onceflow-truth-") as work, duckdb.connect() as base:

@@ -86,7 +86,7 @@ class DemoProcess:
         deadline = time.monotonic() + _START_S
         while not self._pid_file.exists():
             if self._guard.poll() is not None or time.monotonic() > deadline:
-                raise WorkerEnded(f"{self.name} was not started:\n{self.log_tail()}")
+                raise WorkerEnded(f"{self.name} failed to start:\n{self.log_tail()}")
             time.sleep(_LOOK_S)
 
     def require_alive(self) -> None:
@@ -100,9 +100,8 @@ class DemoProcess:
         code = self._guard.poll()
         if code is not None:
             raise WorkerEnded(
-                f"{self.name} ended by itself (exit code {code}); what it had not "
-                f"committed is not lost, but the run is over. From {self.log_path}:\n"
-                f"{self.log_tail()}"
+                f"{self.name} exited unexpectedly (exit code {code}). No data was lost, but the "
+                f"demo cannot continue. Last lines of {self.log_path}:\n{self.log_tail()}"
             )
 
     def log(self) -> str:

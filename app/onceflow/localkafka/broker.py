@@ -93,7 +93,7 @@ class Broker:
             if guard.poll() not in (None, 0) or time.monotonic() > deadline:
                 guard.kill()
                 guard.wait()
-                raise Unreachable(f"broker {self.node.node} was not started: {self.log_tail()}")
+                raise Unreachable(f"Broker {self.node.node} failed to start: {self.log_tail()}")
             time.sleep(_LOOK_S)
         if launch.tie is Tie.TIED:
             self._guard = guard
@@ -121,11 +121,13 @@ class Broker:
         while True:
             pid = self.pid()
             if pid is None:
-                raise Unreachable(f"broker {self.node.node} does not run, so it was not paused")
+                raise Unreachable(f"Cannot pause broker {self.node.node}: it is not running.")
             if _is_stopped(pid):
                 return
             if time.monotonic() > deadline:
-                raise Unreachable(f"broker {self.node.node} still runs {_PAUSE_S} s after SIGSTOP")
+                raise Unreachable(
+                    f"Broker {self.node.node} is still running {_PAUSE_S} s after SIGSTOP."
+                )
             time.sleep(_LOOK_S)
 
     def terminate(self) -> None:

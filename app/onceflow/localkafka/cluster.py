@@ -78,7 +78,7 @@ class LocalKafka:
         tie: Tie = Tie.TIED,
     ) -> None:
         if brokers not in (1, 3):
-            raise ConfigError(f"a local Kafka has 1 or 3 brokers, not {brokers}")
+            raise ConfigError(f"A local Kafka cluster must have 1 or 3 brokers, not {brokers}.")
         self._given_directory = None if directory is None else directory.absolute()
         self._count = brokers
         self._port = port
@@ -106,14 +106,19 @@ class LocalKafka:
         if self._external is not None:
             return self._external
         if self._plan is None:
-            raise ConfigError("this LocalKafka is not started; call start() or use it in 'with'")
+            raise ConfigError(
+                "This LocalKafka is not started. Call start(), or use it in a 'with' block."
+            )
         return self._plan.bootstrap
 
     @property
     def directory(self) -> Path:
         """Where the cluster keeps its files."""
         if self._directory is None:
-            raise ConfigError("this LocalKafka has no directory: it is not started, or not ours")
+            raise ConfigError(
+                "This LocalKafka has no directory: it is not started, or it uses an external "
+                "cluster."
+            )
         return self._directory
 
     @property
@@ -194,7 +199,9 @@ class LocalKafka:
         while not lists_itself(started.address):
             self._check_alive([started])
             if time.monotonic() > deadline:
-                raise Unreachable(f"broker {broker} is not back after {KAFKA_READY_S} s")
+                raise Unreachable(
+                    f"Broker {broker} is not ready {KAFKA_READY_S} s after its restart."
+                )
             time.sleep(0.1)
 
     def pause(self, broker: int = 1) -> None:
@@ -206,8 +213,10 @@ class LocalKafka:
 
     def _broker(self, number: int) -> Broker:
         if number not in self._brokers:
-            known = ", ".join(map(str, self._brokers)) or "none: not started, or not ours"
-            raise ConfigError(f"there is no broker {number} to act on ({known})")
+            known = (
+                ", ".join(map(str, self._brokers)) or "none; Kafka is not started, or is external"
+            )
+            raise ConfigError(f"There is no broker {number} (local brokers: {known}).")
         return self._brokers[number]
 
     def _take_directory(self) -> None:
@@ -220,8 +229,8 @@ class LocalKafka:
         if not _locked(lock) or _any_runs(directory):
             lock.close()
             raise ConfigError(
-                f"a Kafka runs in {directory} already; nothing was started. Stop it with "
-                f"'onceflow kafka stop --dir {directory}', or choose another directory"
+                f"Kafka is already running in {directory}. No broker was started. Stop it with "
+                f"'onceflow kafka stop --dir {directory}', or choose another directory."
             )
         self._directory, self._lock = directory, lock
 
@@ -256,7 +265,7 @@ class LocalKafka:
         preparations = [(each, each.format_storage(launch, plan.cluster_id)) for each in members]
         for member, preparation in preparations:
             if preparation is not None and preparation.wait() != 0:
-                raise Unreachable(f"Kafka's storage could not be prepared: {member.log_tail()}")
+                raise Unreachable(f"Formatting Kafka's storage failed: {member.log_tail()}")
         for member in members:
             member.start(launch)
         self._wait_ready(members, KAFKA_READY_S)
@@ -268,16 +277,16 @@ class LocalKafka:
             )
         except TimeoutError as error:
             raise Unreachable(
-                f"Kafka in {self._directory} is not ready after {timeout_s} s ({error}); its logs "
-                f"are {', '.join(str(each.log_path) for each in members)}"
+                f"Kafka in {self._directory} is not ready after {timeout_s} s ({error}). See its "
+                f"logs: {', '.join(str(each.log_path) for each in members)}"
             ) from error
 
     def _check_alive(self, members: Sequence[Broker]) -> None:
         for member in members:
             if member.pid() is None:
                 raise Unreachable(
-                    f"broker {member.node.node} ended before it was ready. Its last words "
-                    f"({member.log_path}):\n{member.log_tail()}"
+                    f"Broker {member.node.node} exited before it was ready. Last lines of "
+                    f"{member.log_path}:\n{member.log_tail()}"
                 )
 
     def _end_brokers(self, patience_s: float) -> None:
@@ -319,8 +328,8 @@ def require_external(bootstrap: str) -> None:
     """Check that the Kafka of ``ONCEFLOW_BROKER`` answers."""
     if not any(answers(address) for address in external_addresses(bootstrap)):
         raise Unreachable(
-            f"no Kafka answers at {bootstrap} (ONCEFLOW_BROKER). Start it, or unset the variable "
-            "to have a local one started"
+            f"Kafka is unreachable at {bootstrap} (ONCEFLOW_BROKER). Start it, or unset the "
+            "variable to have a local broker started."
         )
 
 
@@ -330,7 +339,9 @@ def external_addresses(bootstrap: str) -> list[Address]:
     for item in bootstrap.split(","):
         host, colon, port = item.strip().rpartition(":")
         if not colon or not host or not port.isdigit():
-            raise ConfigError(f"ONCEFLOW_BROKER is {bootstrap!r}, not host:port[,host:port...]")
+            raise ConfigError(
+                f"ONCEFLOW_BROKER must have the form host:port[,host:port...]; got {bootstrap!r}."
+            )
         addresses.append(Address(host, int(port)))
     return addresses
 
@@ -407,13 +418,13 @@ def start_detached(
     if found.running:
         if port and found.brokers[0].port != port:
             raise ConfigError(
-                f"the Kafka in {place} runs already, on port {found.brokers[0].port}, not on "
-                f"{port}. Stop it first, or choose another directory"
+                f"Kafka is already running in {place} on port {found.brokers[0].port}, not "
+                f"{port}. Stop it first, or choose another directory."
             )
         if len(found.brokers) != brokers:
             raise ConfigError(
-                f"the Kafka in {place} runs already, with {len(found.brokers)} broker(s), not "
-                f"{brokers}. Stop it first, or choose another directory"
+                f"Kafka is already running in {place} with a broker count of "
+                f"{len(found.brokers)}, not {brokers}. Stop it first, or choose another directory."
             )
         if all(each.answers for each in found.brokers):
             return found
@@ -443,8 +454,8 @@ def stop_detached(directory: Path | None = None, *, port: int = 0) -> bool:
     external = external_bootstrap()
     if external is not None:
         raise ConfigError(
-            f"ONCEFLOW_BROKER is set to {external}: that Kafka was not started here and is left "
-            "alone. Unset the variable to stop a local one"
+            f"ONCEFLOW_BROKER is set to {external}. onceflow did not start that cluster and will "
+            "not stop it. Unset the variable to stop a local Kafka."
         )
     running = _running(_meant(directory, port))
     stop_brokers(running)
@@ -494,8 +505,9 @@ def _meant(directory: Path | None, port: int) -> Path:
     running = {each: port for each, port in running.items() if _running(each)}
     if len(running) > 1:
         raise ConfigError(
-            f"several local Kafkas run, on the ports {', '.join(map(str, running.values()))}. "
-            "Nothing was done. Name one with --port"
+            "Several local Kafka clusters are running, on ports "
+            f"{', '.join(map(str, running.values()))}. Nothing was changed. Select one with "
+            "--port."
         )
     return next(iter(running), place)
 

@@ -76,19 +76,19 @@ def free_ports(count: int, avoid: frozenset[int] = frozenset()) -> list[int]:
         if port not in avoid and port not in found and is_free(port) and _reserve(port):
             found.append(port)
     raise Unreachable(
-        f"found no {count} free TCP ports between {PORT_FIRST} and {PORT_LAST}; nothing was "
-        "started. End some servers on this machine, then start again"
+        f"Not enough free TCP ports between {PORT_FIRST} and {PORT_LAST} ({count} needed). "
+        "Nothing was started. Stop some servers on this machine, then start again."
     )
 
 
 def require_free(port: int, hint: str) -> None:
     """Check that an explicitly requested port is free."""
     if not 0 < port < 2**16:
-        raise ConfigError(f"{port} is not a TCP port; choose one from 1 to 65535, {hint}")
+        raise ConfigError(f"{port} is not a TCP port. Choose one from 1 to 65535, {hint}.")
     if not is_free(port):
         raise ConfigError(
-            f"port {port} of 127.0.0.1 is in use (or not allowed to this user); no broker was "
-            f"started. Stop what listens there, or choose another port, {hint}"
+            f"Port {port} on 127.0.0.1 is in use, or this user may not bind it. No broker was "
+            f"started. Stop the process that uses it, choose another port, {hint}."
         )
 
 
@@ -196,8 +196,8 @@ def load_plan(directory: Path) -> Plan | None:
         return None
     except (orjson.JSONDecodeError, KeyError, TypeError, ValueError) as error:
         raise ConfigError(
-            f"{path} does not describe a local Kafka ({error!r}); nothing was started. Choose "
-            "another directory, or remove this one if its data is of no use"
+            f"{path} does not describe a local Kafka cluster ({error!r}). No broker was started. "
+            "Choose another directory, or remove this one if you do not need its data."
         ) from error
 
 
@@ -212,13 +212,14 @@ def make_plan(previous: Plan | None, brokers: int, port: int) -> Plan:
     """Choose ports for a cluster that is about to start."""
     if previous is not None and len(previous.nodes) != brokers:
         raise ConfigError(
-            f"the directory holds a cluster of {len(previous.nodes)} brokers, not of {brokers}; "
-            "nothing was started. Choose another directory, or the number it was made with"
+            f"The directory holds a cluster with a broker count of {len(previous.nodes)}, not "
+            f"{brokers}. No broker was started. Choose another directory, or use the original "
+            "broker count."
         )
     if port:
         ports = [port + index for index in range(brokers)]
         for each in ports:
-            require_free(each, "or none for any free one")
+            require_free(each, "or pass 0 to pick a free port")
     else:
         ports = _kept_or_free([node.port for node in previous.nodes] if previous else [], brokers)
     kept = [node.controller_port for node in previous.nodes] if previous else []

@@ -124,7 +124,9 @@ class _Answer:
     def _take(self, count: int) -> bytes:
         taken = self._body[self._position : self._position + count]
         if len(taken) < count:
-            raise ProtocolError("the answer ends too early; is this port a Kafka broker's?")
+            raise ProtocolError(
+                "the response is truncated; check that this port belongs to a Kafka broker"
+            )
         self._position += count
         return taken
 
@@ -136,7 +138,7 @@ def _ask(address: Address, api: int, version: int, body: bytes, timeout_s: float
         connection.sendall(struct.pack(">i", len(request)) + request)
         size = int.from_bytes(_receive(connection, 4), signed=True)
         if not _ANSWER_BYTES_MIN <= size <= _ANSWER_BYTES_MAX:
-            raise ProtocolError(f"port {address.port} does not speak Kafka's protocol")
+            raise ProtocolError(f"port {address.port} does not use the Kafka protocol")
         answer = _Answer(_receive(connection, size))
     answer.int32()  # correlation id
     return answer
@@ -161,7 +163,7 @@ def _string(text: str) -> bytes:
 
 def _check(error: int, what: str) -> None:
     if error:
-        raise ProtocolError(f"Kafka does not give {what}: error code {error}")
+        raise ProtocolError(f"the request for {what} failed with Kafka error code {error}")
 
 
 _PROBE_ID = "onceflow-localkafka-probe"
@@ -207,7 +209,9 @@ def probe(addresses: Sequence[Address]) -> str:
         cluster = metadata(address, _ANSWER_S)
         missing = set(addresses) - set(cluster.brokers.values())
         if missing:
-            raise ProtocolError(f"{address.port} does not list {sorted(missing)} as living")
+            raise ProtocolError(
+                f"the broker on port {address.port} does not list {sorted(missing)} as live"
+            )
         cluster_id = cluster.cluster_id
     find_coordinator(addresses[0], CoordinatorKind.GROUP, _PROBE_ID, _ANSWER_S)
     coordinator = find_coordinator(addresses[0], CoordinatorKind.TRANSACTION, _PROBE_ID, _ANSWER_S)

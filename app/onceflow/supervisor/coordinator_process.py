@@ -85,8 +85,8 @@ async def _serve(directory: Path, port: int) -> None:
         member = await start_member(options, GroupMachine())
     except OSError as error:
         raise ConfigError(
-            f"{HOST}:{port} cannot be listened on ({error}). It is tried again; workers go on "
-            "without a record meanwhile."
+            f"Cannot listen on {HOST}:{port} ({error}). The coordinator will retry. Meanwhile, "
+            "workers continue processing without the coordinator's transaction log."
         ) from error
     address_file = directory / ADDRESS_FILE
     address_file.write_text(f"{HOST}:{port}\n", "utf-8")

@@ -160,17 +160,17 @@ class _Supervisor:
             case Start(part):
                 self._spawn(self._live(part))
             case Restart(part, code, delay_s):
-                when = f"in {delay_s:g} s" if delay_s else "at once"
-                tell(f"worker {part} ended with code {code}; it is restarted {when}")
+                when = f"in {delay_s:g} s" if delay_s else "immediately"
+                tell(f"worker {part} exited with code {code}; it is restarted {when}")
                 self._later(delay_s, BackoffOver(part))
             case Terminate(parts, reason):
                 bound_s = self._fleet.drain_bound_s
                 self._prepared.stop()
-                tell(f"{reason}; stopping {len(parts)} workers, which may drain for {bound_s:g} s")
+                tell(f"{reason}; stopping {_workers(len(parts))} (drain timeout: {bound_s:g} s)")
                 self._signal(parts, signal.SIGTERM)
                 self._later(bound_s, DrainBoundOver())
             case Kill(parts):
-                tell(f"killing {len(parts)} workers; Kafka aborts their open transactions")
+                tell(f"killing {_workers(len(parts))}; Kafka aborts any open transactions")
                 self._signal(parts, signal.SIGKILL)
             case Finish():
                 pass
@@ -209,7 +209,10 @@ class _Supervisor:
             if part in self._asked:
                 return None
             if not was_told:
-                tell(f"each worker imports the application itself: {self._prepared.why_not}")
+                tell(
+                    "workers are not forked, so each worker imports the application itself: "
+                    f"{self._prepared.why_not}"
+                )
         return await asyncio.create_subprocess_exec(
             *child.command,
             env=child.environ,
@@ -235,3 +238,7 @@ class _Supervisor:
 
 def _now_s() -> float:
     return asyncio.get_running_loop().time()
+
+
+def _workers(count: int) -> str:
+    return "1 worker" if count == 1 else f"{count} workers"

@@ -106,7 +106,7 @@ class _Host:
                 return
             if time.monotonic() - started_s > limits.RESTART_WINDOW_S:
                 pause_s = limits.RESTART_BACKOFF_S
-            tell(f"the coordinator ended with code {code}; it is restarted in {pause_s:g} s")
+            tell(f"the coordinator exited with code {code}; it is restarted in {pause_s:g} s")
             self._stopping.wait(pause_s)
             pause_s = min(2 * pause_s, limits.RESTART_BACKOFF_S_MAX)
 

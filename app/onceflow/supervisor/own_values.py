@@ -20,11 +20,11 @@ from types import FrameType, ModuleType
 from typing import Any, Final
 
 _DRAWS: Final = "draws random numbers"
-_TIME: Final = "asks for the time"
+_TIME: Final = "reads the clock"
 
 _ASKING: Final[dict[object, str]] = {
     os.urandom: _DRAWS,
-    os.getpid: "asks for the process id",
+    os.getpid: "reads the process id",
     time.time: _TIME,  # noqa: TID251 - it is not called here
     **dict.fromkeys([time.time_ns, time.monotonic, time.monotonic_ns], _TIME),
     **dict.fromkeys([time.perf_counter, time.perf_counter_ns], _TIME),
@@ -64,7 +64,7 @@ class OwnValues:
             module = _imported(frame) if what else None
             if module is not None and (what == _DRAWS or self._is_own(module)):
                 place = f"{module.f_code.co_filename}, line {module.f_lineno}"
-                self.why = f"it {what} when it is imported: {place}"
+                self.why = f"the application {what} at import time: {place}"
         elif event == "call" and frame.f_code is _READ_VARIABLE:
             module = _imported(frame)
             if module is not None and self._is_own(module):
@@ -87,7 +87,9 @@ def noticed(app_path: str) -> Generator[OwnValues]:
         sys.setprofile(before)
     numpy_random = sys.modules.get("numpy.random")  # its functions are not reported
     if numpy_random is not None and _is_used(numpy_random):
-        found.why = found.why or "it draws or seeds random numbers of numpy when it is imported"
+        found.why = (
+            found.why or "the application draws or seeds numpy random numbers at import time"
+        )
 
 
 def _is_used(numpy_random: Any) -> bool:

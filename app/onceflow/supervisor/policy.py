@@ -202,7 +202,7 @@ class Policy:
             case Step.START, BackoffOver():
                 return self._start_again(event.part)
             case Step.DRAIN, _:
-                return self._stop(EXIT_FAILURE if self._is_bounded else 0, "asked to stop")
+                return self._stop(EXIT_FAILURE if self._is_bounded else 0, "shutdown requested")
             case Step.KILL, _:
                 self.phase = Phase.KILLING
                 return [Kill(frozenset(self.alive))]
@@ -216,7 +216,7 @@ class Policy:
             self._left -= 1
             return [] if self._left else self._finish_if_alone()
         if reaction is ExitReaction.STOP_ALL:
-            return self._stop(exited.code, f"worker {exited.part} ended with code {exited.code}")
+            return self._stop(exited.code, f"worker {exited.part} exited with code {exited.code}")
         is_still = self._is_bounded and exited.code == EXIT_FAILURE
         window_s = RUN_RESTART_WINDOW_S if is_still else RESTART_WINDOW_S
         recent = self._restarts[exited.part]
@@ -226,7 +226,7 @@ class Policy:
             return self._stop(
                 exited.code if exited.code > 0 else EXIT_FAILURE,
                 f"worker {exited.part} was restarted {len(recent)} times in "
-                f"{window_s:.0f} s and ended again with code {exited.code}",
+                f"{window_s:.0f} s and exited again with code {exited.code}",
             )
         is_steady = not recent or exited.at_s - recent[-1] >= RESTART_STEADY_S
         backoff_s = min(RESTART_BACKOFF_S * 2 ** len(recent), RESTART_BACKOFF_S_MAX)
@@ -246,7 +246,7 @@ class Policy:
     def _start_again(self, part: int) -> list[Effect]:
         invariant(
             part not in self.alive,
-            "INV-SUPERVISOR-1: of a worker's starts at most one is alive",
+            "INV-SUPERVISOR-1: at most one process runs per worker",
             part=part,
         )
         self.alive.add(part)
@@ -255,7 +255,7 @@ class Policy:
     def _note_exit(self, exited: WorkerExited) -> None:
         invariant(
             exited.part in self.alive,
-            "INV-SUPERVISOR-1: an end is reported once per start",
+            "INV-SUPERVISOR-1: an exit is reported once per start",
             part=exited.part,
         )
         self.alive.discard(exited.part)

@@ -104,7 +104,7 @@ class Prepared:
                 is_new = self._control is None
                 answer = await self._ask(self._control or await self._start(), request)
                 if answer is None and is_new:
-                    self.why_not = "the process that forks workers has ended"
+                    self.why_not = "the process that forks workers has exited"
                 elif answer is None:  # somebody killed it since
                     await self.end()
                 elif answer.pid:
@@ -166,8 +166,8 @@ def _adopt(how: int) -> int:
 def _lack() -> str:
     """Return what this system lacks for a supervisor to have forked workers; "" for nothing."""
     if sys.platform != "linux":
-        return "only Linux lets workers be forked"
-    return "prctl is refused" if _adopt(1) or _adopt(0) else ""
+        return "forking workers is supported on Linux only"
+    return "the prctl system call is not permitted" if _adopt(1) or _adopt(0) else ""
 
 
 def fork_workers(app_path: str, control: int) -> Sequence[str]:
@@ -197,7 +197,7 @@ def fork_workers(app_path: str, control: int) -> Sequence[str]:
                 sys.modules["numpy"].random.seed()
             return request.arguments
         if not pid:
-            why = why or "the system gave no further process"
+            why = why or "the operating system could not create another process"
         asking.send(msgspec.json.encode(Answer(pid, why)))
     # What the application does at the end of a worker is not for this process.
     os._exit(0)
@@ -222,7 +222,9 @@ def _misread(variables: set[str]) -> str:
     """Return that the application has read variables that a worker has otherwise; "" for none."""
     names = ", ".join(sorted(variables))
     return (
-        f"it reads {names} when it is imported, which each worker has of its own" if names else ""
+        f"the application reads per-worker environment variables at import time: {names}"
+        if names
+        else ""
     )
 
 

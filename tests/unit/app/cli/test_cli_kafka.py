@@ -20,7 +20,7 @@ def own_places(monkeypatch, tmp_path):
 def test_status_of_nothing_is_told_in_words_and_for_machines(tmp_path):
     words = CliRunner().invoke(app, ["status", "--dir", str(tmp_path)])
     assert words.exit_code == EXIT_NOT_RUNNING
-    assert "no Kafka was started" in words.stdout
+    assert "no local Kafka has been started" in words.stdout
     machines = CliRunner().invoke(app, ["status", "--dir", str(tmp_path), "-o", "json"])
     assert machines.exit_code == EXIT_NOT_RUNNING
     assert json.loads(machines.stdout) == {

@@ -88,7 +88,7 @@ def test_a_malformed_member_is_refused(text):
 
 
 def test_a_member_that_is_not_in_its_list_is_refused(tmp_path):
-    with pytest.raises(ConfigError, match="not among"):
+    with pytest.raises(ConfigError, match="not in the --member list"):
         Serving(directory=tmp_path, peer_id=2).to_options()
 
 

@@ -131,7 +131,7 @@ def test_a_bug_shows_where_it_is(run: Run, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setitem(cli.NOUNS, "raise", cli.NOUNS["dev"]._replace(module="raising"))
     _, _, err = run("raise")
     assert "Traceback" in err
-    assert "please report" in err
+    assert "Please report" in err
 
 
 def test_config_explains_every_setting_for_machines(run: Run, monkeypatch: pytest.MonkeyPatch):

@@ -313,7 +313,7 @@ def test_bytes_that_are_not_ours_or_of_a_later_version_are_declined(replica):
     for payload in (b"", b"\xc1", b"\xc1\x01", b"\xc1\x01\x90", b"x", bytes(later)):
         assert isinstance(replica.send(payload), Declined)
         assert isinstance(decode_answer(replica.machine.query(payload)), Declined)
-    assert "upgrade all members" in replica.send(bytes(later)).reason
+    assert "upgrade all coordinator nodes" in replica.send(bytes(later)).reason
 
 
 def test_numbers_tell_what_is_worth_an_alarm(replica):

@@ -245,7 +245,7 @@ async def test_calls_say_what_is_wrong_with_the_group(tmp_path):
             with pytest.raises(ConfigError, match="WRONG_CLUSTER"):
                 await client.workers("")
         async with CoordinatorClient(reaching(port)) as client:
-            with pytest.raises(RecordDeclines, match="declines"):
+            with pytest.raises(RecordDeclines, match="rejected the request"):
                 await client.tell(Told("", APP, 1, []))
             await client.observe(SCOPE, APP)
             assert (await client.workers("")).log_time_ms > 0
@@ -264,9 +264,9 @@ async def test_a_group_that_keeps_keys_alone_is_told_apart(tmp_path):
     member = await start_member(options, KeyValueMachine())
     try:
         async with CoordinatorClient(reaching(member.client_gate.port)) as client:
-            with pytest.raises(OnceflowError, match="upgrade them first"):
+            with pytest.raises(OnceflowError, match="Upgrade the nodes first"):
                 await client.tell(Told(SCOPE, APP, 1, [Prepared("w", 1, [], [], "")]))
-            with pytest.raises(OnceflowError, match="upgrade them first"):
+            with pytest.raises(OnceflowError, match="Upgrade the nodes first"):
                 await client.workers("")
         # What is noted waits until the members are upgraded; it is not thrown away.
         records = records_of(member.client_gate.port)

@@ -232,7 +232,7 @@ def test_highlights_come_from_the_results():
     )
     found = highlights(truth, demo_run.data_directory())
     assert found["worst weather"] == "windy, 90.0 min mean delay"
-    assert found["latest airline"].startswith("JetBlue")
+    assert found["worst airline"].startswith("JetBlue")
     assert found["furthest flown"] == "N102UW (AIRBUS INDUSTRIE A320-214), 500 miles"
 
 

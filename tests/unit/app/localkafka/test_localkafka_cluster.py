@@ -169,7 +169,7 @@ def test_a_plan_takes_other_ports_when_the_old_ones_are_in_use_but_never_explici
 
 
 def test_a_directory_keeps_its_number_of_brokers():
-    with pytest.raises(ConfigError, match="1 brokers, not of 3"):
+    with pytest.raises(ConfigError, match="broker count of 1, not 3"):
         make_plan(make_plan(None, 1, 0), 3, 0)
     with pytest.raises(ConfigError, match="1 or 3 brokers"):
         LocalKafka(brokers=2)
@@ -216,7 +216,7 @@ def _running_on(place, port):
 def test_stop_without_a_port_means_the_only_kafka_that_runs(tmp_path):
     assert not stop_detached()
     with _running_on(tmp_path / "a", 7101) as first, _running_on(tmp_path / "b", 7102) as second:
-        with pytest.raises(ConfigError, match="on the ports 7101, 7102"):
+        with pytest.raises(ConfigError, match="on ports 7101, 7102"):
             stop_detached()
         assert stop_detached(port=7102)
         assert second.wait(PATIENCE_S) == -signal.SIGTERM
@@ -257,13 +257,13 @@ def test_with_onceflow_broker_set_nothing_is_started_and_nothing_is_killed(monke
         with LocalKafka() as cluster:
             assert cluster.bootstrap == f"127.0.0.1:{address.port}"
             assert not cluster.owned
-            with pytest.raises(ConfigError, match="not ours"):
+            with pytest.raises(ConfigError, match="external"):
                 cluster.kill()
         assert start_detached().running
         with pytest.raises(ConfigError, match="ONCEFLOW_BROKER"):
             stop_detached()
     assert not status().running
-    with pytest.raises(Unreachable, match="no Kafka answers"):
+    with pytest.raises(Unreachable, match="Kafka is unreachable"):
         LocalKafka().start()
 
 

@@ -67,7 +67,7 @@ def test_without_a_home_the_cache_is_this_users_below_the_temporary_directory(ba
 def test_a_cache_that_cannot_be_made_says_what_to_set(bare, tmp_path):
     (tmp_path / "file").write_text("")
     bare.setenv("ONCEFLOW_CACHE", str(tmp_path / "file" / "below"))
-    with pytest.raises(ConfigError, match="set ONCEFLOW_CACHE"):
+    with pytest.raises(ConfigError, match="Set ONCEFLOW_CACHE"):
         cache_directory()
 
 
@@ -152,7 +152,7 @@ def test_jars_other_than_pinned_never_reach_the_cache(bare, tmp_path):
         'for each in "$@"; do case $each in -DoutputDirectory=*) out=${each#*=};; esac; done\n'
         '/bin/mkdir "$out" && printf forged > "$out/kafka_2.13-4.4.0.jar"',
     )
-    with pytest.raises(ConfigError, match="not those that were pinned"):
+    with pytest.raises(ConfigError, match="do not match the pinned checksums"):
         classpath(tmp_path / "bin" / "java", lambda _: None)
     assert list((tmp_path / "cache" / "kafka").glob("jars-*")) == []
 
@@ -183,7 +183,7 @@ def test_a_port_that_a_living_process_chose_is_not_chosen_by_another():
         [sys.executable, "-c", program, str(port)], capture_output=True, text=True, check=False
     )
     assert other.stdout == "True\n"
-    assert "found no 1 free TCP ports" in other.stderr
+    assert "Not enough free TCP ports" in other.stderr
 
 
 def test_a_port_in_use_is_named():
@@ -192,7 +192,7 @@ def test_a_port_in_use_is_named():
         server.listen()
         port = server.getsockname()[1]
         assert not plan.is_free(port)
-        with pytest.raises(ConfigError, match=f"port {port} of 127.0.0.1 is in use"):
+        with pytest.raises(ConfigError, match=f"Port {port} on 127.0.0.1 is in use"):
             plan.require_free(port, "or none")
 
 

@@ -119,7 +119,7 @@ def test_a_killed_worker_is_restarted_and_the_other_is_left_alone(
     run.process.terminate()
     code, told = run.end()
     assert code == 0
-    assert "worker 0 ended with code -9; it is restarted at once" in told
+    assert "worker 0 exited with code -9; it is restarted immediately" in told
 
 
 def test_a_crash_point_is_for_the_first_start_of_the_first_worker(

@@ -127,7 +127,7 @@ def test_a_group_that_fails_is_started_again_at_the_same_port(counted, capfd):
     words = first.split()
     assert words[:2] == ["--app=shop:app", f"--port={address.rpartition(':')[2]}"]
     assert words[2].startswith("--lifeline=")
-    assert "ended with code 2" in capfd.readouterr().err
+    assert "exited with code 2" in capfd.readouterr().err
 
 
 def test_a_group_that_cannot_be_started_is_tried_again(capfd):

@@ -43,11 +43,11 @@ def notice(tmp_path, monkeypatch):
         ("import secrets\nWORKER = secrets.token_hex()", "draws random numbers"),
         ("import numpy\nnumbers = numpy.random.default_rng()", "draws random numbers"),
         ("import numpy\nnumbers = numpy.random.RandomState()", "draws random numbers"),
-        ("import tempfile\nPLACE = tempfile.mkdtemp()", "when it is imported"),
-        ("import os\nPROCESS = os.getpid()", "asks for the process id"),
-        ("import time\nSTARTED = time.time()", "asks for the time"),
-        ("import datetime\nTODAY = datetime.date.today()", "asks for the time"),
-        ("import datetime\nBEGUN = datetime.datetime.now(datetime.UTC)", "asks for the time"),
+        ("import tempfile\nPLACE = tempfile.mkdtemp()", "at import time"),
+        ("import os\nPROCESS = os.getpid()", "reads the process id"),
+        ("import time\nSTARTED = time.time()", "reads the clock"),
+        ("import datetime\nTODAY = datetime.date.today()", "reads the clock"),
+        ("import datetime\nBEGUN = datetime.datetime.now(datetime.UTC)", "reads the clock"),
     ],
 )
 def test_what_differs_in_each_process_is_noticed(notice, text, why):

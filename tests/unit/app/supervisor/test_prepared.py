@@ -59,7 +59,7 @@ async def test_workers_are_children_whose_exit_codes_are_known(tmp_path):
         ("import socket\nserver = socket.create_server(('127.0.0.1', 0))", "socket"),
         ("1 / 0", "cannot be imported"),
         ("import random\nnumbers = random.Random()", "program.py, line 4"),
-        ("import os\nNAME = os.environ['OWN']", "reads OWN"),
+        ("import os\nNAME = os.environ['OWN']", "at import time: OWN"),
     ],
 )
 async def test_what_would_break_in_two_is_not_forked(tmp_path, more, why):
