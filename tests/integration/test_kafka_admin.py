@@ -49,7 +49,7 @@ async def test_a_config_is_asked_for_again_while_a_broker_has_not_heard_of_the_t
         assert (await asked)[topic]["cleanup.policy"] == "compact"
         asking.close()
     absent = unique("absent")
-    with pytest.raises(Unreachable, match="do not know the topic"):
+    with pytest.raises(Unreachable, match=r"report the topic .* as unknown"):
         # Only the repeating ends soon: the last answer may take as long as it needs.
         await admin.ask("configs", lambda client, _: admin._configs(client, [absent], 30.0), 0.0)
 
@@ -57,14 +57,14 @@ async def test_a_config_is_asked_for_again_while_a_broker_has_not_heard_of_the_t
 async def test_an_existing_topic_of_another_size_is_refused(admin, unique):
     topic = unique("topic")
     await admin.create_topic(topic, 2)
-    with pytest.raises(TopologyError, match="exists with 2 partitions, but 5 are needed"):
+    with pytest.raises(TopologyError, match="count of 2, but the application needs 5"):
         await admin.create_topic(topic, 5)
 
 
 async def test_a_name_that_differs_from_another_in_a_dot_only_is_refused(admin, unique):
     topic = unique("topic")
     await admin.create_topic(f"{topic}.a", 1)
-    with pytest.raises(NameRefused, match=rf"{topic}\.a: nothing was created.* another name"):
+    with pytest.raises(NameRefused, match=rf"{topic}\.a: nothing was created.* Rename the topic"):
         await admin.create_topic(f"{topic}_a", 1)
 
 

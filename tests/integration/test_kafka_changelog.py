@@ -172,7 +172,7 @@ async def test_a_start_below_the_log_is_reported_and_one_beyond_it_refused(
     assert reader.jumps == [LogStartJump(partition, 10, 40)]
     assert len(values(await drain(reader))) == 60
     reader.close()
-    with pytest.raises(DataAtRisk, match="deleted and made again"):
+    with pytest.raises(DataAtRisk, match="deleted and recreated"):
         await opened(config, {partition: 101})
 
 

@@ -133,7 +133,7 @@ def test_a_stable_reading_takes_the_offset_as_soon_as_the_transaction_has_ended(
 def test_pending_is_told_within_the_bound_and_reading_goes_on_afterwards(group, offsets):
     group.send(1)
     for _ in range(2):
-        with pytest.raises(Pending, match=r"stay pending after 0\.5 s") as pending:
+        with pytest.raises(Pending, match=r"are still pending after 0\.5 s") as pending:
             offsets.read(group.name, group.wanted, Stability.STABLE, 0.5, FAR_S)
         assert pending.value.partitions == group.wanted
     empty = {group.partition: Committed(None, "")}
@@ -147,7 +147,7 @@ def test_a_silent_broker_is_unreachable_and_not_pending(proxy, group, offsets):
     assert offsets.read(group.name, group.wanted, Stability.LATEST, FAR_S)
     proxy.block()
     for stability in Stability:
-        with pytest.raises(Unreachable, match="no answer within"):
+        with pytest.raises(Unreachable, match="no response within"):
             offsets.read(group.name, group.wanted, stability, 0.5)
     proxy.unblock()
     group.commit()

@@ -353,7 +353,7 @@ async def test_a_revocation_that_takes_too_long_is_given_up_and_told(
         first.revoke_s = 0.0
     (error,) = first.of("failure")[:1]
     assert isinstance(error, TransactionAborted)
-    assert "unreleased" in str(error)
+    assert "without a release" in str(error)
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
@@ -514,7 +514,7 @@ async def test_a_member_that_is_back_for_other_topics_gets_those(kafka, admin, u
 async def test_commands_after_the_end_are_refused_not_waited_for(kafka, unique):
     async with Recorder(kafka.bootstrap, unique("group")) as reader:
         pass
-    with pytest.raises(Exception, match="poll thread has ended"):
+    with pytest.raises(Exception, match="poll thread has exited"):
         await reader.thread.subscribe(["any"])
 
 

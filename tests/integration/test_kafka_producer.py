@@ -570,11 +570,11 @@ async def test_invariants_of_offsets_are_checked_before_anything_is_sent(make, u
     producer = await make()
     partition = Partition(unique("in"), 0)
     producer.begin()
-    with pytest.raises(InvariantViolation, match="without offsets"):
+    with pytest.raises(InvariantViolation, match="must include offsets"):
         producer.send_offsets([], None)
     with pytest.raises(InvariantViolation, match="negative"):
         producer.send_offsets([(partition, -1, "m")], None)
-    with pytest.raises(InvariantViolation, match="marker fits"):
+    with pytest.raises(InvariantViolation, match="marker must fit"):
         producer.send_offsets([(partition, 0, "m" * 257)], None)
 
 
@@ -582,7 +582,7 @@ async def test_a_destroyed_producer_refuses_everything(make, blocking):
     producer = await make()
     await blocking(producer.destroy)
     await blocking(producer.destroy)
-    with pytest.raises(InvariantViolation, match="spent"):
+    with pytest.raises(InvariantViolation, match="discarded producer"):
         producer.begin()
 
 

@@ -78,7 +78,7 @@ def test_of_two_writers_with_one_id_the_later_one_ends_the_earlier_one(kafka, un
         earlier.write([Outgoing(topic, 0, b"k", b"1")])
         later.take_over()
         later.write([Outgoing(topic, 0, b"k", b"2"), Outgoing(topic, 0, b"k", None)])
-        with pytest.raises(DataAtRisk, match="took over"):
+        with pytest.raises(DataAtRisk, match="has fenced this one"):
             earlier.write([Outgoing(topic, 0, b"k", b"3")])
         later.write([Outgoing(topic, 0, b"k", b"4")])
     runs = [run for runs, _ in read_to_end(config, Partition(topic, 0)) for run in runs]

@@ -50,5 +50,5 @@ def test_results_that_the_broker_refused_at_first_are_there_once(kafka, admin, u
         taken.wait_hit()
         refused.release()
         assert run.wait() == 0, run.tail()
-        assert "may have refused earlier ones" in run.log()
+        assert "may have rejected earlier records" in run.log()
         assert [int(row[2]) for row in program.read(f"{name}-out")] == [*range(5)]

@@ -203,7 +203,7 @@ async def test_a_message_is_read_by_its_class_and_one_of_another_name_is_set_asi
         await driver.settle()
         assert seen == [message]
         [letter] = driver.outputs(f"{app.conf.id}-dead-letter")
-        assert b"it is a shop.Payment" in dict(letter.headers)["onceflow-error"]
+        assert b"the value is a shop.Payment" in dict(letter.headers)["onceflow-error"]
 
 
 async def test_what_the_file_of_a_class_imports_is_registered_with_it(
@@ -365,7 +365,7 @@ async def test_records_wait_for_a_registry_that_is_away(
             waits = runtime.inflow.schemas
             await until(lambda: waits.why and others)
             assert len(seen) == 1
-            assert "does not answer" in waits.why
+            assert "is unavailable" in waits.why
             runtime.watch()
             assert not runtime.health.ready().ok
             runtime.settings = runtime.settings.model_copy(
@@ -421,9 +421,9 @@ async def test_a_message_of_another_class_is_not_sent(schema_registry, registry,
     newer, _ = ProtobufSchema(proto("string note = 3;"), {}).message(None)
     typed = app.topic(target, value_type=newer, value_serializer="protobuf")
     async with TopologyDriver(app, tmp_path):
-        with pytest.raises(SerializationError, match=r"it is a shop\.Payment"):
+        with pytest.raises(SerializationError, match=r"the value is a shop\.Payment"):
             await untyped.send(value=other(customer="ann"))
-        with pytest.raises(SerializationError, match="lacks its fields note"):
+        with pytest.raises(SerializationError, match="lacks these fields of the message: note"):
             await typed.send(value=newer(customer="ann", note="soon"))
 
 

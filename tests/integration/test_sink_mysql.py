@@ -167,10 +167,10 @@ def test_what_would_fail_later_is_said_at_the_start(opened, mariadb_place):
         ("no_key", {"key": "b"}, "lacks b, which"),
         ("two_keys", {"key": ["id"]}, "another unique index, a"),
         ("prefix", {"key": ["id"]}, "no primary key or unique index"),
-        ("shaped", {}, "do not write"),
-        ("no_key", {"create_table": {"id": "int", "z": "int"}}, "without the column 'z'"),
+        ("shaped", {}, "the sink cannot write"),
+        ("no_key", {"create_table": {"id": "int", "z": "int"}}, "lacks the column 'z'"),
         ("no_key", {"create_table": {"id": "VARCHAR(9)"}}, "is int"),
-        ("made", {"create_table": {"id": "no_type"}}, "refuses to make a table"),
+        ("made", {"create_table": {"id": "no_type"}}, "cannot create a table"),
     ):
         with pytest.raises(ConfigError, match=says):
             opened(table, **options)
@@ -187,7 +187,7 @@ def test_a_number_that_the_server_gives_does_not_hide_the_key(opened, mariadb_pl
     put(sink, 1, {"k": 5, "a": 1}, {"k": 5, "a": 2})
     assert mariadb_place.sql("SELECT k, a, twice FROM t") == [(5, 2, 4)]
     for name in ("id", "twice"):
-        with pytest.raises(SerializationError, match="takes no column"):
+        with pytest.raises(SerializationError, match="has no writable column"):
             sink.encode({"k": 1, name: 1})
 
 
@@ -197,13 +197,13 @@ def test_missing_rights_are_said_with_the_grant_that_helps(opened, mariadb_place
     place.sql("CREATE TABLE t (k int PRIMARY KEY) ENGINE=InnoDB")
     place.sql(f"CREATE USER {user}")
     try:
-        with pytest.raises(ConfigError, match="refuses the connection"):
+        with pytest.raises(ConfigError, match="rejected the connection"):
             opened(user=user)
         place.sql(f"GRANT SELECT ON {place.database}.t TO {user}")
         with pytest.raises(ConfigError, match="GRANT DELETE, INSERT, UPDATE ON"):
             opened(user=user, key=["k"])
         place.sql(f"GRANT INSERT ON {place.database}.t TO {user}")
-        with pytest.raises(ConfigError, match=r"Let somebody .* CREATE TABLE"):
+        with pytest.raises(ConfigError, match=r"Ask an administrator .* CREATE TABLE"):
             opened(user=user)
         opened()
         place.sql(f"GRANT SELECT ON {place.database}.{MARKERS} TO {user}")
@@ -238,7 +238,7 @@ def test_a_server_on_which_rows_could_be_lost_is_refused(
 
 def test_a_server_that_is_away_is_unreachable(mariadb_place, unique):
     dsn = mariadb_place.dsn.replace(f":{mariadb_place.server.port}/", ":1/")
-    with pytest.raises(Unreachable, match="does not answer"):
+    with pytest.raises(Unreachable, match="is unavailable"):
         MySQL(dsn, table="t").open(mariadb_place.scope)
 
 

@@ -319,7 +319,7 @@ def test_a_column_that_only_the_server_fills_is_none_of_a_sink_with_a_key(sink_o
     sink = sink_of(key="k", create_table=types)
     write(sink, 1, {"k": 5})
     assert sql("SELECT * FROM t") == [(5, 1)]
-    with pytest.raises(SerializationError, match="no column 'number'"):
+    with pytest.raises(SerializationError, match="no writable column 'number'"):
         sink.encode({"k": 5, "number": 1})
 
 
@@ -345,30 +345,30 @@ def test_columns_with_defaults_and_generated_ones_need_no_value(sink_of, sql):
     sink = sink_of()
     write(sink, 1, {"word": "a"}, {"word": "b", "n": 6})
     assert sql("SELECT id, n, twice, word FROM t ORDER BY id") == [(1, 5, 10, "a"), (2, 6, 12, "b")]
-    with pytest.raises(SerializationError, match="no column 'twice'"):
+    with pytest.raises(SerializationError, match="no writable column 'twice'"):
         sink.encode({"word": "a", "twice": 1})
 
 
 @pytest.mark.parametrize(
     ("value", "says"),
     [
-        ({"id": 1, "other": 2}, "no column 'other'"),
-        ({}, "no row without columns"),
+        ({"id": 1, "other": 2}, "no writable column 'other'"),
+        ({}, "does not accept a row without columns"),
         ({"word": "x"}, "no value in column 'id'"),
         ({"id": None}, "no value in column 'id'"),
-        ({"id": "1"}, "takes no str"),
-        ({"id": True}, "takes no bool"),
-        ({"id": 1, "word": 5}, "takes no int"),
+        ({"id": "1"}, "does not accept str"),
+        ({"id": True}, "does not accept bool"),
+        ({"id": 1, "word": 5}, "does not accept int"),
         ({"id": 1, "info": object()}, "cannot be written"),
-        ({"id": 1, "info": {"a": [float("nan")]}}, "JSON has only null"),
-        ([{"id": 1}, 5], "cannot become a row"),
-        ("text", "cannot become a row"),
+        ({"id": 1, "info": {"a": [float("nan")]}}, "JSON would store as null"),
+        ([{"id": 1}, 5], "cannot convert .* to a row"),
+        ("text", "cannot convert .* to a row"),
         (Delete((1, 2)), "key"),
         (Delete(None), "key"),
         (Delete({"word": 1}), "key"),
         (pa.table({"id": [1, None]}), "no value in column 'id'"),
-        (pa.table({"id": ["1"]}), "takes no str"),
-        (pa.table([[1], [2]], names=["id", "id"]), "two columns of one name"),
+        (pa.table({"id": ["1"]}), "does not accept str"),
+        (pa.table([[1], [2]], names=["id", "id"]), "duplicate column names"),
     ],
 )
 def test_values_that_cannot_be_rows_are_refused_when_yielded(sink_of, value, says):
@@ -379,7 +379,7 @@ def test_values_that_cannot_be_rows_are_refused_when_yielded(sink_of, value, say
 
 def test_delete_needs_a_key(sink_of):
     sink = sink_of(create_table={"id": "int"})
-    with pytest.raises(SerializationError, match="only appends"):
+    with pytest.raises(SerializationError, match="append-only"):
         sink.encode(Delete(1))
 
 
@@ -427,16 +427,16 @@ def test_a_duplicate_of_a_committed_row_names_the_yield(sink_of, sql):
     ("ddl", "options", "says"),
     [
         ("", {}, "does not exist"),
-        ("CREATE VIEW t AS SELECT 1 AS id", {}, "no ordinary or partitioned table"),
+        ("CREATE VIEW t AS SELECT 1 AS id", {}, "not an ordinary or partitioned table"),
         ("CREATE UNLOGGED TABLE t (id int)", {}, "unlogged"),
         ("CREATE TABLE t (id int)", {"key": ["nope"]}, "no column 'nope'"),
         ("CREATE TABLE t (id int)", {"key": ["id"]}, "ADD PRIMARY KEY"),
         ("CREATE TABLE t (id int, n int, UNIQUE (id, n))", {"key": ["id"]}, "ADD PRIMARY KEY"),
         ("CREATE TABLE t (id int UNIQUE DEFERRABLE)", {"key": ["id"]}, "ADD PRIMARY KEY"),
         ("CREATE TABLE t (id int GENERATED ALWAYS AS IDENTITY)", {"key": "id"}, "BY DEFAULT"),
-        ("CREATE TABLE t (id text)", {"create_table": {"id": "int"}}, "is text and not int"),
-        ("CREATE TABLE t (n int)", {"create_table": {"id": "int"}}, "without the columns"),
-        ("", {"create_table": {"id": "nonsense"}}, "refuses to make a table"),
+        ("CREATE TABLE t (id text)", {"create_table": {"id": "int"}}, "is text, whereas .* int"),
+        ("CREATE TABLE t (n int)", {"create_table": {"id": "int"}}, "lacks columns"),
+        ("", {"create_table": {"id": "nonsense"}}, "cannot create a table"),
     ],
 )
 def test_a_table_that_does_not_fit_is_told_at_the_start(sink_of, sql, ddl, options, says):
@@ -454,7 +454,7 @@ def test_a_table_that_fits_create_table_is_taken_as_it_is(sink_of, sql):
 
 
 def test_a_key_that_create_table_lacks_is_refused():
-    with pytest.raises(ConfigError, match="not among the columns"):
+    with pytest.raises(ConfigError, match="missing from create_table"):
         PostgreSQL("host=x", table="t", key=["id"], create_table={"n": "int"})
 
 
@@ -489,9 +489,9 @@ def test_a_refused_login_is_a_setting_and_a_server_that_is_away_is_not(postgres)
         PostgreSQL(postgres.dsn("nope"), table="t").open(scope)
     with pytest.raises(ConfigError, match="does not exist"):
         PostgreSQL(postgres.dsn(user="nobody"), table="t").open(scope)
-    with pytest.raises(Unreachable, match="does not answer"):
+    with pytest.raises(Unreachable, match="is unavailable"):
         PostgreSQL("host=127.0.0.1 port=1 dbname=x password=secret", table="t").open(scope)
-    with pytest.raises(ConfigError, match="cannot be read"):
+    with pytest.raises(ConfigError, match="cannot parse the dsn"):
         PostgreSQL("nonsense", table="t")
 
 

@@ -230,7 +230,7 @@ def test_a_prepare_that_rolls_back_without_an_error_is_not_taken_for_one(opened)
                 self._session.execute("SELECT 1 / 0")
 
     sink = opened(FailsUnseen)
-    with pytest.raises(ParticipantUnavailable, match="answered 'ROLLBACK'"):
+    with pytest.raises(ParticipantUnavailable, match=r"responded to .* with 'ROLLBACK'"):
         prepare(sink)
     assert sink.branches() == []
 
@@ -307,7 +307,7 @@ def test_slots_for_prepared_transactions_are_needed_and_counted(unique):
         sink = PostgreSQL(server.dsn(), table="t", name="sink")
         with psycopg.connect(server.dsn(), autocommit=True) as other:
             other.execute("BEGIN; LOCK t; PREPARE TRANSACTION 'by hand'")
-            with pytest.raises(ConfigError, match="used by others"):
+            with pytest.raises(ConfigError, match="used by other applications"):
                 sink.open(scope)
             other.execute("ROLLBACK PREPARED 'by hand'")
         sink.open(scope)

@@ -96,7 +96,7 @@ def test_a_lock_that_others_keep_is_waited_for_later(sink_of, postgres_place, mo
     with pytest.raises(ParticipantUnavailable, match="lock timeout"):
         second.write([run])
     first.commit()
-    with pytest.raises(ParticipantUnavailable, match="another worker applies it"):
+    with pytest.raises(ParticipantUnavailable, match="another worker is applying"):
         second.write([run])
     assert postgres_place.sql("SELECT id FROM t ORDER BY id") == [(1,), (2,)]
 
@@ -124,9 +124,9 @@ def test_the_kind_of_delivery_is_chosen_by_name(postgres_place):
     assert sink.name == PostgreSQL(dsn, table="t").name
     with pytest.raises(ConfigError, match="'outbox'"):
         PostgreSQL(dsn, table="t", delivery="later")
-    with pytest.raises(ConfigError, match="needs delivery"):
+    with pytest.raises(ConfigError, match="requires delivery"):
         PostgreSQL(dsn, table="t", on_error="stop")
-    with pytest.raises(ConfigError, match="not among the columns"):
+    with pytest.raises(ConfigError, match="missing from create_table"):
         PostgreSQL(dsn, table="t", key=["k"], create_table={"a": "int"}, delivery="outbox")
     with pytest.raises(ConfigError, match="does not exist"):
         PostgreSQL(dsn, table="none", delivery="outbox").open(postgres_place.scope)

@@ -153,12 +153,12 @@ def record(*fields, name="R"):
         ("AVRO", {"type": "A", "__fastavro_parsed": 1, "__named_schemas": {"A": "A"}}, "'A'"),
         ("AVRO", [[]] * 10 + [{"type": "fixed", "name": "F"}], "size"),
         ("PROTOBUF", 'import "google/protobuf/no.proto";', "google/protobuf/no.proto"),
-        ("PROTOBUF", "message M {}" + "/* " * 100_000, "no end: '/"),
-        ("PROTOBUF", "import " + '"\\' * 100_000, "no end: '\""),
-        ("PROTOBUF", "import " + "-" * 100_000 + "1;", "text was expected"),
+        ("PROTOBUF", "message M {}" + "/* " * 100_000, "string in the schema: '/"),
+        ("PROTOBUF", "import " + '"\\' * 100_000, "string in the schema: '\""),
+        ("PROTOBUF", "import " + "-" * 100_000 + "1;", "expected a string"),
         ("PROTOBUF", base64.b64encode(b"no descriptor").decode(), "FileDescriptorProto"),
         ("PROTOBUF", "message M {" * 10_000, "recursion"),
-        ("JSON?", "{}", "no format"),
+        ("JSON?", "{}", "is not supported"),
     ],
 )
 def test_a_schema_that_cannot_be_read_has_a_reason(kind, text, reason):
@@ -189,7 +189,7 @@ def test_absent_fields_of_protobuf_take_no_more_memory_than_a_value_is_long():
     schemas = Schemas(lambda: Having(SchemaText("PROTOBUF", text, {})))
     schemas.learn(PREFIX)
     assert len(schemas.read(PREFIX + b"\0" + b"\x0a\0" * 500)["all"]) == 500
-    with pytest.raises(ValueError, match="fields that are absent it has more than 176,048"):
+    with pytest.raises(ValueError, match="too many fields: more than 176,048"):
         schemas.read(PREFIX + b"\0" + b"\x0a\0" * 1_000)
 
 
@@ -242,7 +242,7 @@ def test_a_pattern_that_takes_years_ends_the_check_of_a_value(schema, value, mon
     other = json.dumps(draft | {"pattern": SLOW})
     check = json_check(SchemaText("JSON", json.dumps(draft | schema), {"other": other}))
     text = json.dumps(value).replace("?", "a" * 60 + "b")
-    with pytest.raises(ValueError, match="patterns take longer than"):
+    with pytest.raises(ValueError, match="patterns took longer than"):
         check(text.encode())
     check(json.dumps(value).replace("?", "aaa").encode())
 

@@ -200,7 +200,7 @@ def test_records_that_may_hold_each_other_are_written_in_few_steps(last):
     value = {"next": None, "last": last}
     for _ in range(60):
         value = {"next": value | {"-type": "A"}, "last": 1}
-    with at_most(100_000), nullcontext() if last == 1 else pytest.raises(ValueError, match="none"):
+    with at_most(100_000), nullcontext() if last == 1 else pytest.raises(ValueError, match="union"):
         assert reader(first, 5)[1](write(value)) == value
 
 
@@ -266,7 +266,7 @@ def with_a_flag(part):
     ],
 )
 def test_values_without_data_of_which_a_few_bytes_announce_many_are_refused(schema, value):
-    with at_most(300_000), pytest.raises(ValueError, match="too many values without data"):
+    with at_most(300_000), pytest.raises(ValueError, match="too many zero-length values"):
         reader(schema)[1](value)
 
 

@@ -169,7 +169,7 @@ class WindowedFold:
         """
         invariant(
             partition not in self._sealed,
-            "INV-EPOCH-3: an update between the seal and the end of its epoch",
+            "INV-EPOCH-3: an aggregate was updated while its epoch was being committed",
             partition=partition,
         )
         if not len(batch):
@@ -222,7 +222,7 @@ class WindowedFold:
         """Cache the epoch's rows, because Kafka has committed and the store has written them."""
         invariant(
             not self._pending,
-            "INV-EPOCH-2: an epoch committed whose records were not folded",
+            "INV-EPOCH-2: an epoch was committed before all of its records were aggregated",
             partitions=sorted(self._pending),
         )
         for partition, parts in self._sealed.items():

@@ -109,8 +109,8 @@ class RecordBatch:
         """Give the records of a slice as a batch of their own; a single index is refused."""
         if not isinstance(records, slice):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TypeError(
-                f"a batch is sliced, batch[a:b], not indexed with {records!r}; take one record's "
-                "fields from the columns, as in batch.values[i]"
+                f"a batch supports slices (batch[a:b]), but not the index {records!r}. To read "
+                "one record, index a column, as in batch.values[i]"
             )
         part = RecordBatch(
             self.topic,
@@ -141,8 +141,9 @@ class RecordBatch:
         """
         if self.halves is None:
             raise ConfigError(
-                f"The records of {self.topic} have no sides: only an agent that reads what "
-                "app.join(...) returned gets pairs. Use the batch itself."
+                f"The records of {self.topic} are not join results, so the batch has no sides. "
+                "Only an agent that consumes the result of app.join(...) receives pairs. Use the "
+                "batch itself."
             )
         return self.halves()
 
@@ -189,7 +190,10 @@ class RecordBatch:
             return pa.RecordBatch.from_pydict(columns)
         for name in schema.names:
             if name in columns:
-                raise ConfigError(f"the schema names {name!r}, a column that to_arrow() adds")
+                raise ConfigError(
+                    f"the schema has a field {name!r}, which conflicts with a column that "
+                    "to_arrow() adds"
+                )
         metadata = [pa.field(name, column.type) for name, column in columns.items()]
         columns |= self._fields(schema) if record is None else self._fields_of_records(record)
         return pa.RecordBatch.from_arrays(
@@ -241,7 +245,7 @@ class RecordBatch:
             column = columns[field.name] = self._record_column(field, entries)
             if _holds_whole(field.type) and column.to_pylist() != entries:
                 index = next(i for i, e in enumerate(entries) if column[i].as_py() != e)
-                raise self.blame(index, what, f"{entries[index]!r} is no {field.type}")
+                raise self.blame(index, what, f"{entries[index]!r} is not a valid {field.type}")
         return columns
 
     def _record_column(self, field: ArrowField, entries: list[Any]) -> ArrowArray:
@@ -250,15 +254,17 @@ class RecordBatch:
             entries = decoded(what, entries, _time, self.blame)
         column = self._column(what, entries, field.type)
         if column.null_count and not field.nullable:
-            raise self.blame(entries.index(None), what, "it is null, and the field is not Optional")
+            raise self.blame(
+                entries.index(None), what, "the value is null, but the field is not Optional"
+            )
         return column
 
     def blame(self, index: int, what: str, reason: str) -> ColumnDecodeError:
         """Give the error that names one record of the batch."""
         offset = self.offsets[index]
         return ColumnDecodeError(
-            f"{self.topic}[{self.partition}] offset {offset}: {what} not decoded: {reason}; no "
-            "effect of its batch is kept, and the agent's on_error decides what becomes of it",
+            f"{self.topic}[{self.partition}] offset {offset}: cannot decode {what}: {reason}. All "
+            "effects of its batch are discarded, and the agent's on_error applies to this record",
             index=index,
             offset=offset,
             partition=(self.topic, self.partition),
@@ -310,5 +316,5 @@ def _time(at: Any) -> datetime | None:
         return at
     if isinstance(at, str):
         return read_time(at)
-    message = f"{at!r} is no time"
+    message = f"{at!r} is not a valid time"
     raise TypeError(message)

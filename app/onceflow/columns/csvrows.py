@@ -98,7 +98,7 @@ def value_types(table: ArrowTable) -> dict[str, type]:
     names = cast("list[str]", table.column_names)
     if len(set(names)) != len(names):
         raise SerializationError(
-            f"an Arrow table has two columns of one name: {names}. Rename or drop one of them."
+            f"an Arrow table has duplicate column names: {names}. Rename or drop the duplicates."
         )
     return {field.name: _python_type(field.type) for field in table.schema}
 

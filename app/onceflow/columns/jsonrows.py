@@ -107,7 +107,7 @@ def decoded(
             try:
                 decode(entry)
             except REFUSED as reason:
-                why = "there is none (a tombstone)" if entry is None else str(reason)
+                why = "the value is null (a tombstone)" if entry is None else str(reason)
                 raise blame(index, what, why) from reason
         raise
 
@@ -144,14 +144,14 @@ class ValueRows:
 
     def _mapping(self, value: bytes | None) -> Any:
         if value is None:
-            message = "there is none (a tombstone)"
+            message = "the value is null (a tombstone)"
             raise ValueError(message)
         row = self._read(value)
         if row.__class__ is not dict:
             message = f"{row!r:.60} has no fields"
             raise TypeError(message)
         if not self._required <= row.keys():
-            message = f"it lacks {', '.join(sorted(self._required - row.keys()))}"
+            message = f"missing required fields: {', '.join(sorted(self._required - row.keys()))}"
             raise ValueError(message)
         return row
 

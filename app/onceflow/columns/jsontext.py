@@ -82,14 +82,14 @@ def _read_patiently(
     try:
         return json.loads(text, parse_float=number, parse_constant=not_finite)
     except RecursionError:
-        message = "its lists or mappings are nested too deep"
+        message = "the JSON arrays or objects are nested too deeply"
         raise NestedTooDeepError(message) from None
 
 
 def _float(digits: str) -> float:
     number = float(digits)
     if math.isinf(number):
-        message = f"the number {digits[:40]} is larger than a float can be"
+        message = f"the number {digits[:40]} is too large for a float"
         raise ValueError(message)
     return number
 
@@ -133,7 +133,10 @@ def read_time(text: str) -> datetime:
     Without an offset in the text the time has no time zone.
     """
     if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance] - JSON may have anything there
-        message = f"{text!r:.60} is no time in ISO 8601: give the field the type that it has"
+        message = (
+            f"{text!r:.60} is not an ISO 8601 string; declare the field with the type that the "
+            "data has"
+        )
         raise ValueError(message)  # noqa: TRY004 - what is wrong is the record, not the program
     try:
         return datetime.fromisoformat(text)

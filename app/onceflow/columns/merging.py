@@ -302,6 +302,7 @@ def _check_sums(kind: Kind, numbers: Mapping[str, list[Any]]) -> None:
 def overflow() -> ProcessingError:
     """Return the error for a sum that does not fit."""
     return ProcessingError(
-        "the sum of a window does not fit 64 bits; it was not stored, because a wrapped or "
-        "infinite sum would be wrong from here on. Sum a smaller unit, or shorter windows"
+        "the sum of a window does not fit in 64 bits. It was not stored, because a wrapped or "
+        "infinite sum would make all later results wrong. Scale the values down, or use shorter "
+        "windows"
     )

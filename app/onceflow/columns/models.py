@@ -109,7 +109,7 @@ def plain_inside(value: Any, *, has_bytes: bool = False) -> Any:
         return plain(value, has_bytes=has_bytes)
     if hasattr(value, "to_representation"):
         return value.to_representation()
-    message = f"JSON has no form for a {type(value).__name__}"
+    message = f"a value of type {type(value).__name__} cannot be serialized as JSON"
     raise TypeError(message)
 
 
@@ -131,11 +131,11 @@ class ModelReader:
             return
         unknown = _unknown_in(kind)
         if unknown is not None:
-            inside = "" if unknown == self.name else f"{unknown}, which is in "
+            inside = "" if unknown == self.name else f"{unknown}, which is used in "
             raise ConfigError(
-                f"values cannot be read as {inside}{self.name}. Nothing was consumed. Declare a "
-                "pydantic model, a dataclass, a msgspec struct, an attrs class, a TypedDict or a "
-                "faust.Record"
+                f"values cannot be deserialized as {inside}{self.name}. No records were "
+                "processed. Use a pydantic model, a dataclass, a msgspec struct, an attrs class, "
+                "a TypedDict or a faust.Record"
             )
         # Not strict: JSON may have a duration in seconds, and others' programs write "12" for 12.
         self._read = msgspec.json.Decoder(kind, strict=False, dec_hook=_made_inside).decode

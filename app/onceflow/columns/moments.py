@@ -65,7 +65,7 @@ def ms_of(moment: Any, unit: str | None = None, zone: tzinfo = UTC) -> int:
     if hasattr(moment, "ToDatetime"):
         moment = cast("Any", moment).ToDatetime(tzinfo=UTC)
     if not isinstance(moment, date):
-        message = f"{moment!r:.60} is no time"
+        message = f"{moment!r:.60} is not a valid time"
         raise ValueError(message)  # noqa: TRY004 - what is wrong is the record, not the program
     if not isinstance(moment, datetime):
         moment = datetime.combine(moment, time())
@@ -88,7 +88,7 @@ def _ms_of_number(number: float, unit: str | None) -> int:
     if math.isfinite(number):
         ms = _ms_of_seconds(number) if unit == "s" else int(number // _PER_MS[unit])
     if abs(ms) >= _MS_UNTIL:
-        message = f"{number!s:.40} {unit} since 1970 are after the year 9999"
+        message = f"the timestamp {number!s:.40} ({unit} since 1970) is after the year 9999"
         raise ValueError(message)
     return cast("int", ms)
 
@@ -100,7 +100,10 @@ def _unit_of(number: float) -> str:
     for unit, bound in zip(UNITS, bounds, strict=True):
         if size < bound:
             return unit
-    message = f"{number!s:.40} is no number of seconds, ms, microseconds or nanoseconds since 1970"
+    message = (
+        f"{number!s:.40} is not a valid timestamp in seconds, milliseconds, microseconds or "
+        "nanoseconds since 1970"
+    )
     raise ValueError(message)
 
 
@@ -116,7 +119,7 @@ def _ms_of_seconds(seconds: float) -> int:
 def event_ms(moment: Any, unit: str | None, zone: tzinfo) -> int:
     """Return the moment of an event as `ms_of` does, if it can be one."""
     if unit is None and isinstance(moment, (int, float)) and abs(moment) < _TELLING_FROM:
-        message = f"the size of the number {moment!r} does not tell its unit"
+        message = f"cannot infer the unit of the timestamp {moment!r} from its magnitude"
         raise ValueError(message)
     ms = ms_of(moment, unit, zone)
     if ms < 0:

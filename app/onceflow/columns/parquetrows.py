@@ -43,8 +43,8 @@ def rows_of_columns(columns: ArrowTable) -> list[dict[str, Any]]:
     names = columns.schema.names
     if len(set(names)) < len(names):
         raise SerializationError(
-            f"the columns {', '.join(names)} have a name twice, and one of them would be lost. "
-            "Rename or drop it"
+            f"the columns {', '.join(names)} contain a duplicate name, so one column would be "
+            "lost. Rename or drop it"
         )
     return _in_microseconds(columns).to_pylist()
 
@@ -69,7 +69,8 @@ def _in_microseconds(columns: ArrowTable) -> ArrowTable:
         return columns.cast(wanted)
     except pa.ArrowException as error:
         raise SerializationError(
-            f"a time has nanoseconds, and would lose them: {error}. Round it to microseconds"
+            f"a time value has nanosecond precision, which would be lost: {error}. Round it to "
+            "microseconds"
         ) from error
 
 
@@ -87,8 +88,8 @@ def schema_of(source: object) -> ArrowSchema:
     if isinstance(source, Mapping):
         return schema_from_annotations(cast("Mapping[str, Any]", source))
     raise ConfigError(
-        f"{source!r} describes no columns; give schema= a pyarrow.Schema, a record class or a "
-        "mapping of column names to types"
+        f"{source!r} is not a valid schema. Set schema= to a pyarrow.Schema, a record class or a "
+        "dict that maps column names to types"
     )
 
 
@@ -106,7 +107,7 @@ class ParquetRows:
         self._fields = [(field.name, field, _check_of(field.type)) for field in schema]
         if partition_by is not None and partition_by not in self._names:
             raise ConfigError(
-                f"partition_by={partition_by!r} is no column of the schema; it has "
+                f"partition_by={partition_by!r} is not a column of the schema. Its columns are "
                 f"{', '.join(schema.names)}"
             )
         self.file_schema: ArrowSchema = pa.schema(
@@ -129,8 +130,8 @@ class ParquetRows:
         if not self._names.issuperset(row):
             unknown = ", ".join(repr(name) for name in row if name not in self._names)
             raise SerializationError(
-                f"the row has {unknown}, which the Parquet schema has not; it would be lost. "
-                f"The schema has {', '.join(self._schema.names)}"
+                "the row has columns that are not in the Parquet schema and would be lost: "
+                f"{unknown}. The schema has {', '.join(self._schema.names)}"
             )
         values: list[Any] = []
         for name, field, fits in self._fields:
@@ -155,7 +156,7 @@ class ParquetRows:
         """
         if sorted(columns.schema.names) != sorted(self._names):
             raise SerializationError(
-                f"the columns are {', '.join(columns.schema.names)}, and the Parquet schema has "
+                f"the columns are {', '.join(columns.schema.names)}, but the Parquet schema has "
                 f"{', '.join(self._schema.names)}"
             )
         table = columns if isinstance(columns, pa.Table) else pa.Table.from_batches([columns])
@@ -177,7 +178,7 @@ class ParquetRows:
         if column.type.id != field.type.id or pa.types.is_nested(field.type):
             _check_kind(column, field)
         if _loses(column, field.type):
-            raise _misfit(field, f"{column.type} would lose a part of its values")
+            raise _misfit(field, f"converting from {column.type} would lose data")
         try:
             return column.cast(field.type)
         except (pa.ArrowException, TypeError, ValueError) as error:
@@ -219,13 +220,13 @@ class ParquetRows:
 
 def _no_value(name: str) -> SerializationError:
     return SerializationError(
-        f"column {name!r} has no value, and the Parquet schema says that it always has one"
+        f"column {name!r} has no value, but it is not nullable in the Parquet schema"
     )
 
 
 def _misfit(field: ArrowField, error: object) -> SerializationError:
     return SerializationError(
-        f"column {field.name!r} does not fit its type {field.type} of the Parquet schema: {error}"
+        f"column {field.name!r} does not fit its type {field.type} in the Parquet schema: {error}"
     )
 
 
@@ -248,8 +249,9 @@ def _stored(field: ArrowField) -> ArrowField:
     """
     if any(pa.types.is_dictionary(inner.type) for inner in _fields_inside(field)):
         raise ConfigError(
-            f"column {field.name!r} has a dictionary inside its values ({field.type}), which files "
-            "do not keep together. Give schema= the type of the dictionary's values there"
+            f"column {field.name!r} has a nested dictionary type ({field.type}), which the file "
+            "sink does not support. In schema=, replace the dictionary type with the type of its "
+            "values"
         )
     if pa.types.is_dictionary(field.type):
         return field.with_type(field.type.value_type)
@@ -327,9 +329,9 @@ def _refuse_nulls_inside(array: ArrowArray, path: tuple[str, ...]) -> None:
         inner = (*path, field.name)
         if values.null_count and not field.nullable:
             raise SerializationError(
-                f"column {path[0]!r} has None inside its value, at {'.'.join(inner)}, and the "
-                "Parquet schema says that there always is a value. Leave it out, or admit it in "
-                "schema=: list[str | None] instead of list[str], or nullable=True in pyarrow"
+                f"column {path[0]!r} contains None at {'.'.join(inner)}, which is not nullable in "
+                "the Parquet schema. Remove the None, or allow it in schema=: list[str | None] "
+                "instead of list[str], or nullable=True in pyarrow"
             )
         _refuse_nulls_inside(values, inner)
 
@@ -390,7 +392,10 @@ def _check_kind(column: Any, field: ArrowField) -> None:
 def _column(values: list[Any], field: ArrowField) -> ArrowArray:
     """Give values as a column of this field's type, if they fit it exactly."""
     if any(isinstance(value, time) and value.tzinfo is not None for value in values):
-        raise _misfit(field, "Parquet's times have no zone, and that of the value would be lost")
+        raise _misfit(
+            field,
+            "Parquet time columns have no time zone, so the value's time zone would be lost",
+        )
     try:
         column = pa.array(values, field.type)
         _refuse_nulls_inside(column, (field.name,))
@@ -402,7 +407,7 @@ def _column(values: list[Any], field: ArrowField) -> ArrowArray:
     except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
         raise _misfit(field, error) from error
     if _loses(found, field.type):
-        raise _misfit(field, f"{found.type} would lose a part of its value")
+        raise _misfit(field, f"converting from {found.type} would lose data")
     return column
 
 
@@ -431,6 +436,7 @@ def write_parquet(streams: Iterable[bytes], file: BinaryIO) -> None:
             writer.close()
     except pa.ArrowException as error:
         raise DataAtRisk(
-            f"committed rows that wait for their Parquet file cannot be read: {error}. They lie "
-            "below .onceflow in the sink's directory; keep it, and report this"
+            f"cannot read committed rows that are buffered for a Parquet file: {error}. They are "
+            "stored under .onceflow in the sink's directory. Keep that directory, and report this "
+            "error"
         ) from error

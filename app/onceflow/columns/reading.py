@@ -125,7 +125,9 @@ class RecordReader:
         if self._key is None:
             if None in batch.keys:
                 raise batch.blame(
-                    batch.keys.index(None), "key", "there is none, and records are grouped by it"
+                    batch.keys.index(None),
+                    "key",
+                    "the record has no key, and the aggregate groups records by key",
                 )
             return batch.keys[:] if _are_few(batch.keys) else pa.array(batch.keys, pa.binary())
         keys = self._rows.column(documents, self._key)
@@ -145,7 +147,7 @@ class RecordReader:
         if max(-earliest_ms, latest_ms) > EVENT_TIME_MS_MAX:
             index = next(i for i, at in enumerate(timestamps) if abs(at) > EVENT_TIME_MS_MAX)
             raise batch.blame(
-                index, what, f"{timestamps[index]} is no time in milliseconds: out of bounds"
+                index, what, f"{timestamps[index]} is out of range for a timestamp in milliseconds"
             )
         return column, latest_ms
 
@@ -176,7 +178,7 @@ def _int64(batch: RecordBatch, what: str, numbers: list[int]) -> tuple[Column, i
     except OverflowError:
         for index, number in enumerate(numbers):
             if not -(1 << 63) <= number < 1 << 63:
-                raise batch.blame(index, what, f"{number} does not fit 64 bits") from None
+                raise batch.blame(index, what, f"{number} does not fit in 64 bits") from None
         raise
     extent = pc.min_max(column)
     return column, extent["min"].as_py(), extent["max"].as_py()

@@ -182,8 +182,8 @@ class RowCodec:
         packed = b"".join([nothing if row is None else row for row in rows])
         if len(packed) != len(rows) * self.row_bytes:
             raise TaskCorrupted(
-                f"a stored window is not {self.row_bytes} bytes long, as the aggregates "
-                f"count, {', '.join(self.numbers)} need; the table was written by other "
-                "aggregates. Give the table a new name, or reset the application"
+                f"a stored window does not have the {self.row_bytes} bytes that the aggregates "
+                f"(count, {', '.join(self.numbers)}) require: the table was written with "
+                "different aggregates. Give the table a new name, or reset the application"
             )
         return packed

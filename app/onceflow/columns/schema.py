@@ -125,8 +125,9 @@ def _field(name: str, annotation: Any) -> ArrowField:
 
 def _unsupported(name: str, annotation: object) -> ConfigError:
     return ConfigError(
-        f"field {name!r} has the type {annotation!r}, which has no Arrow column here, so its "
-        "values would be lost; give to_arrow() a pyarrow schema of the fields that you need"
+        f"field {name!r} has the type {annotation!r}, which onceflow cannot convert to an Arrow "
+        "column, so its values would be lost. Pass to_arrow() a pyarrow schema with only the "
+        "fields that you need"
     )
 
 
@@ -152,6 +153,6 @@ def _python_type_of(name: str, arrow_type: ArrowType) -> PythonType:
         if getattr(pa.types, matches)(arrow_type):
             return found
     raise ConfigError(
-        f"field {name!r} has the Arrow type {arrow_type}, which is not read from JSON; use "
-        "integers, floats, booleans, text, bytes, timestamps, dates, decimals, lists or structs"
+        f"field {name!r} has the Arrow type {arrow_type}, which cannot be read from JSON. Use "
+        "integers, floats, booleans, strings, bytes, timestamps, dates, decimals, lists or structs"
     )

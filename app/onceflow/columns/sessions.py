@@ -108,9 +108,9 @@ class SessionRows:
         size = self._structs[Kind.INTEGER].size
         if len(row) % size != WORD_BYTES % size:
             raise TaskCorrupted(
-                "the row of a key does not have the length of sessions with these aggregates; the "
-                "table was written by other ones. Give the table a new name, or reset the "
-                "application"
+                "the stored session windows of a key do not have the size that these aggregates "
+                "require: the table was written with different aggregates. Give the table a new "
+                "name, or reset the application"
             )
         sessions: list[Session] = []
         for start in range(WORD_BYTES, len(row), size):

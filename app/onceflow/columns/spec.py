@@ -69,28 +69,32 @@ class AggregateSpec:
         unknown = [name for name in self.aggregates if name not in _NEEDS]
         if unknown or not self.aggregates or len(set(self.aggregates)) < len(self.aggregates):
             raise ConfigError(
-                f"aggregate {self.name!r}: aggregates={self.aggregates!r}; name each of "
-                f"{', '.join(_NEEDS)} at most once, and at least one"
+                f"aggregate {self.name!r}: aggregates must list one or more of "
+                f"{', '.join(_NEEDS)}, without duplicates; got {self.aggregates!r}"
             )
         if self.gap_ms is None and not 0 < self.step_ms <= self.size_ms:
             raise ConfigError(
-                f"aggregate {self.name!r}: size_ms={self.size_ms} must be positive and at least "
-                f"step_ms={self.step_ms}, so that each record lies in a window"
+                f"aggregate {self.name!r}: step_ms={self.step_ms} must be positive and at most "
+                f"size_ms={self.size_ms}, so that every record falls into a window"
             )
         if self.value is None and self.numbers:
             raise ConfigError(
-                f"aggregate {self.name!r}: {', '.join(self.aggregates)} need value=, the JSON "
-                "field to aggregate"
+                f"aggregate {self.name!r}: value= is required for {', '.join(self.aggregates)}. "
+                "Set it to the JSON field to aggregate"
             )
         if self.expires_ms is not None and self.expires_ms < 0:
             raise ConfigError(f"aggregate {self.name!r}: expires_ms={self.expires_ms} is negative")
-        if self.grace_ms is not None and (
-            self.grace_ms < 0 or self.expires_ms is not None or self.timestamp != RECORD_TIMESTAMP
-        ):
+        if self.grace_ms is not None and self.grace_ms < 0:
+            raise ConfigError(f"aggregate {self.name!r}: grace must not be negative")
+        if self.grace_ms is not None and self.expires_ms is not None:
             raise ConfigError(
-                f"aggregate {self.name!r}: grace is a time from 0 on, stands in place of expires, "
-                "and goes by the timestamps of records. Leave expires and timestamp out; a time in "
-                "the records counts with app.topic(..., time='field')"
+                f"aggregate {self.name!r}: grace cannot be combined with expires. Remove expires"
+            )
+        if self.grace_ms is not None and self.timestamp != RECORD_TIMESTAMP:
+            raise ConfigError(
+                f"aggregate {self.name!r}: grace cannot be combined with timestamp, because it "
+                "uses the event time of the topic. Remove timestamp; to take event time from a "
+                "field, use app.topic(..., time='field')"
             )
 
     def closed(self, clock_ms: int | None) -> Closed | None:

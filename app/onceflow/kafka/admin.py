@@ -134,8 +134,9 @@ class Admin:
                 # The broker that was asked has not heard yet of a topic that was just made.
                 time.sleep(limits.ADMIN_AGAIN_S)
                 raise Unreachable(
-                    f"describe configs: the brokers do not know the topic {resource.name}, which "
-                    "exists or was just made; nothing was committed. Check that nobody deletes it"
+                    f"describe configs: the brokers report the topic {resource.name} as unknown, "
+                    "although it existed or was just created. Nothing was committed. Check "
+                    "whether the topic is being deleted"
                 ) from error
             found[resource.name] = {n: e.value for n, e in entries if e.value is not None}
         return found
@@ -167,9 +168,10 @@ class Admin:
             if found is not None and not found.leaderless:
                 if found.partition_count != new.num_partitions:
                     raise TopologyError(
-                        f"topic {new.topic} exists with {found.partition_count} partitions, but"
-                        f" {new.num_partitions} are needed; nothing was changed. Keys would land"
-                        " elsewhere: use a topic of another name, or set the number to match"
+                        f"topic {new.topic} exists with a partition count of "
+                        f"{found.partition_count}, but the application needs "
+                        f"{new.num_partitions}, so keys would go to the wrong partitions. Nothing "
+                        "was changed. Use another topic name, or make the partition counts match"
                     )
                 # The leaders are named before they serve; an answer of each shows that they do.
                 partitions = [Partition(new.topic, n) for n in range(found.partition_count)]
@@ -177,8 +179,8 @@ class Admin:
                     return found
             time.sleep(0.02)
         raise Unreachable(
-            f"topic {new.topic} was created but not all of its partitions have a leader after"
-            f" {timeout_s} s; check that all brokers run"
+            f"topic {new.topic} was created, but some of its partitions have no leader after "
+            f"{timeout_s} s. Check that all brokers are running"
         )
 
     @staticmethod
@@ -203,8 +205,9 @@ class Admin:
         found = describe_topics(client, sorted(counts), timeout_s)
         if missing := counts.keys() - found.keys():
             raise ConfigError(
-                f"{', '.join(sorted(missing))} does not exist or may not be described. Nothing was "
-                "changed. Start a worker, which makes the application's topics, and stop it"
+                "these topics do not exist, or the Describe ACL for them is missing: "
+                f"{', '.join(sorted(missing))}. Nothing was changed. Start a worker once to "
+                "create the application's topics, then stop it"
             )
         less = [n for n, count in counts.items() if found[n].partition_count < count]
         if less:
@@ -216,8 +219,9 @@ class Admin:
         while not self._serves(client, partitions, timeout_s):
             if time.monotonic() > deadline:
                 raise Unreachable(
-                    f"{', '.join(less)} got more partitions, and not all of them have a leader "
-                    f"after {timeout_s} s; check that all brokers run, and run it again"
+                    f"partitions were added to {', '.join(less)}, but some have no leader after "
+                    f"{timeout_s} s. Check that all brokers are running, then run the command "
+                    "again"
                 )
             time.sleep(limits.ADMIN_AGAIN_S)
 

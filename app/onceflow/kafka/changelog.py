@@ -103,10 +103,10 @@ class ChangelogReader:
         except KafkaException as error:
             raised: KafkaError = error.args[0]
             if kind_of(raised) is Unreachable:
-                raise self._connection.silence("changelog watermarks", timeout_s) from error
-            raise classify(raised, "changelog watermarks") from error
+                raise self._connection.silence("list changelog offsets", timeout_s) from error
+            raise classify(raised, "list changelog offsets") from error
         except concurrent.futures.TimeoutError as error:
-            raise self._connection.silence("changelog watermarks", timeout_s) from error
+            raise self._connection.silence("list changelog offsets", timeout_s) from error
         self.high_watermarks = high
         return low
 
@@ -118,9 +118,10 @@ class ChangelogReader:
             return low
         if wanted > high:
             raise DataAtRisk(
-                f"{partition.topic}[{partition.number}] ends at {high}, but {wanted} was read from"
-                " it before: it was deleted and made again, or lost records. What was restored"
-                " from it cannot be trusted; rebuild it"
+                f"{partition.topic}[{partition.number}] ends at offset {high}, but it was "
+                f"previously read up to offset {wanted}: the topic was deleted and recreated, or "
+                "it lost records. The state that was restored from it cannot be trusted and must "
+                "be rebuilt. See app/docs/troubleshooting.md."
             )
         if wanted < low:
             self.jumps.append(LogStartJump(partition, wanted, low))
@@ -216,10 +217,11 @@ def poll_on(reader: ChangelogReader, *, is_followed: bool = False) -> Iterator[l
             }
             partition, end = next(iter(waiting.items()))
             raise LogSilent(
-                f"{partition.topic}[{partition.number}] gave nothing for "
-                f"{limits.LOG_SILENCE_S:.0f} s at {reader.position(partition)} of {end}. Nothing "
-                "was changed. Check that the brokers run; if they do, a transaction hangs on this "
-                "partition. To end it: onceflow txn end-forgotten MODULE:APP"
+                f"{partition.topic}[{partition.number}] returned no records for "
+                f"{limits.LOG_SILENCE_S:.0f} s at offset {reader.position(partition)} of {end}. "
+                "Nothing was changed. Check that the brokers are running. If they are, a hanging "
+                "transaction blocks this partition; end it with: onceflow txn end-forgotten "
+                "MODULE:APP"
             )
         yield runs
         left = reader.remaining()

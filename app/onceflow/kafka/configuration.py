@@ -34,7 +34,7 @@ class GroupProtocol(Enum):
 
 
 _OURS = "onceflow commits offsets inside its transactions"
-_IN_FLIGHT = "it decides whether records that a broker refused are noticed"
+_IN_FLIGHT = "it determines whether records that a broker rejected are detected"
 _DENIED: dict[str, str] = {
     "enable.auto.commit": _OURS,
     "auto.commit.enable": _OURS,
@@ -42,30 +42,38 @@ _DENIED: dict[str, str] = {
     "enable.auto.offset.store": _OURS,
     "offset.store.method": _OURS,
     "isolation.level": "records of aborted transactions must never be read",
-    "auto.offset.reset": "a lost position must stop the worker, never move it silently; where a"
-    " new application starts is a setting of onceflow",
-    "transactional.id": "it names the incarnation, which fencing depends on",
-    "transaction.timeout.ms": "it follows from the record bound; set that",
-    "enable.idempotence": "without it retries write records twice",
-    "enable.gapless.guarantee": "it is experimental and stops a producer that can go on",
+    "auto.offset.reset": (
+        "a lost offset must stop the worker instead of being reset silently "
+        "(consumer_auto_offset_reset selects where a new application starts)"
+    ),
+    "transactional.id": "it identifies the worker instance, and fencing depends on it",
+    "transaction.timeout.ms": "it is derived from record_bound_s (set that instead)",
+    "enable.idempotence": "retries would write duplicates without idempotence",
+    "enable.gapless.guarantee": "it is experimental and stops a producer that could continue",
     "acks": "an acknowledged record must survive the loss of a broker",
     "request.required.acks": "an acknowledged record must survive the loss of a broker",
     "max.in.flight": _IN_FLIGHT,
     "max.in.flight.requests.per.connection": _IN_FLIGHT,
-    "message.send.max.retries": "a record may be given up only with its transaction",
-    "retries": "a record may be given up only with its transaction",
-    "partitioner": "a key must land where Java's producer puts it",
-    "partition.assignment.strategy": "tables need co-partitioned assignment, which is range",
-    "group.protocol": "set onceflow's group_protocol",
-    "group.remote.assignor": "tables need co-partitioned assignment, which is range",
-    "group.id": "it is the application's id",
-    "group.instance.id": "set ONCEFLOW_WORKER_ID, which names static members",
-    "session.timeout.ms": "set onceflow's own setting, which the takeover bounds follow",
-    "enable.partition.eof": "it is used inside",
-    "delivery.report.only.error": "deliveries are counted",
-    "allow.auto.create.topics": "a topic made by a mistyped name hides the mistake",
-    "bootstrap.servers": "it is the broker URL",
-    "metadata.broker.list": "it is the broker URL",
+    "message.send.max.retries": "a send must be retried until its transaction times out",
+    "retries": "a send must be retried until its transaction times out",
+    "partitioner": "keys must go to the same partitions as with the Java producer",
+    "partition.assignment.strategy": (
+        "tables need the range assignor, which keeps co-partitioned topics together"
+    ),
+    "group.protocol": "it is derived from group_protocol (set that instead)",
+    "group.remote.assignor": (
+        "tables need the range assignor, which keeps co-partitioned topics together"
+    ),
+    "group.id": "it is always the application id",
+    "group.instance.id": "static membership uses ONCEFLOW_WORKER_ID (set that instead)",
+    "session.timeout.ms": (
+        "it and the failover timeouts are derived from session_timeout_ms (set that instead)"
+    ),
+    "enable.partition.eof": "onceflow uses it internally",
+    "delivery.report.only.error": "onceflow counts successful deliveries",
+    "allow.auto.create.topics": "automatic topic creation would hide a mistyped topic name",
+    "bootstrap.servers": "it is taken from the broker URL",
+    "metadata.broker.list": "it is taken from the broker URL",
     "plugin.library.paths": "interceptors could change what is read or written",
 }
 
@@ -158,21 +166,23 @@ class ClientConfig:
     def __post_init__(self) -> None:
         if not self.bootstrap_servers:
             raise ConfigError(
-                "no Kafka address is given, so nothing can be read or written:"
-                " use a broker URL such as onceflow://localhost:9092"
+                "no Kafka broker is configured, so nothing can be read or written. Set a broker "
+                "URL such as onceflow://localhost:9092"
             )
         for name in self.options:
             if name in _DENIED:
                 raise ConfigError(
-                    f"the Kafka option {name!r} is not yours to set, because {_DENIED[name]}:"
-                    " exactly-once would not hold. Remove it"
+                    f"the Kafka option {name!r} is reserved, because {_DENIED[name]}. Overriding "
+                    "it could break exactly-once processing, so remove it. See "
+                    "app/docs/reference/kafka.md."
                 )
         unused = next((name for name in self.options if name.startswith("ssl.")), None)
         if unused is not None and "security.protocol" not in self.options:
             raise ConfigError(
-                f"the Kafka option {unused!r} is set, and security.protocol is not, so that nothing"
-                " would be encrypted, and no broker checked. Nothing was consumed. Set"
-                " security.protocol to SSL or SASL_SSL, or to PLAINTEXT where that is meant"
+                f"the Kafka option {unused!r} is set, but security.protocol is not, so "
+                "connections would not be encrypted and brokers would not be verified. No records "
+                "were processed. Set security.protocol to SSL or SASL_SSL, or to PLAINTEXT if "
+                "that is intended. See app/docs/security.md."
             )
 
     def __repr__(self) -> str:

@@ -129,48 +129,54 @@ _REACTION = _by_code(
 
 _MEANING: dict[type[OnceflowError], str] = {
     SerializationError: (
-        "Kafka refuses the record itself, and would again at every replay; its transaction cannot"
-        " commit. Make it smaller, or give it a timestamp the topic accepts"
+        "Kafka rejects this record and would reject it on every retry, so its transaction cannot "
+        "commit. Make the record smaller, or give it a timestamp that the topic accepts"
     ),
     ConfigError: (
-        "nothing was committed. Correct the setting, the credentials or the rights it names"
+        "nothing was committed. Fix the setting, credentials or ACLs that the error refers to"
     ),
     TopologyError: (
         "nothing was committed. Create the topic, or correct its name or partition count"
     ),
     NameRefused: (
-        "nothing was created. Kafka takes a dot and an underscore in names for the same. Give the"
-        " topic, or the app, table or agent that it is called after, another name"
+        "nothing was created. Kafka treats '.' and '_' in topic names as the same character. "
+        "Rename the topic, or the app, table or agent from which its name is derived"
     ),
     DataAtRisk: (
-        "records between the committed offset and what Kafka has kept may be lost; the position is"
-        " not reset silently. Look at the topic's retention, then decide where to start"
+        "records between the committed offset and the oldest retained offset may be lost, and "
+        "onceflow does not reset the offset silently. Check the topic's retention, then decide "
+        "where to resume (see app/docs/troubleshooting.md)"
     ),
     Fenced: (
-        "another producer took over our transactional id, or the transaction outlived its timeout;"
-        " nothing of it is committed by us. Read the marker before doing anything"
+        "this producer was fenced, because another producer took over its transactional id or the "
+        "transaction timed out. This producer will not commit the transaction; the commit marker "
+        "determines where processing resumes"
     ),
-    TransactionAborted: "the transaction must be aborted; its input is replayed, nothing is lost",
+    TransactionAborted: (
+        "the transaction must be aborted. Its input will be reprocessed, so no data is lost"
+    ),
     Unreachable: (
-        "nothing is lost, work waits. Check that the brokers run and that the bootstrap and"
-        " advertised addresses can be reached from here"
+        "no data is lost, but processing waits for Kafka. Check that the brokers are running and "
+        "that their bootstrap and advertised addresses are reachable from this host"
     ),
     OutcomeUnknown: (
-        "whether it took effect is not known. The producer is not used again; the marker decides"
+        "it is unknown whether the operation took effect. The producer will not be reused, and "
+        "the commit marker determines whether the transaction was committed"
     ),
-    ProducerFull: "nothing is lost; produce again when records have been delivered",
+    ProducerFull: "no data is lost. Retry the send after the queued records have been delivered",
 }
 
 
 _MEANING_OF_CODE: dict[int, str] = {
     _K.INCONSISTENT_GROUP_PROTOCOL: (
-        "an old worker is still in the consumer group, one of Faust or of another group_protocol,"
-        " and Kafka lets no other kind join it. Nothing was consumed. Stop all old workers, and"
-        " start again. One that was killed counts until its session ends, with Faust after a minute"
+        "the consumer group still has an old worker, which runs Faust or uses another "
+        "group_protocol, and Kafka does not allow both kinds in one group. No records were "
+        "processed. Stop all old workers, and start again. A killed worker remains a member until "
+        "its session times out, which takes a minute with Faust"
     ),
     _K.INVALID_REPLICATION_FACTOR: (
-        "nothing was created. Start more brokers, or set topic_replication_factor to their number"
-        " at most. Without it the brokers' default counts"
+        "nothing was created. Start more brokers, or set topic_replication_factor to at most the "
+        "number of brokers. If it is not set, the brokers' default applies"
     ),
 }
 """For codes whose reaction alone would not say what to do."""
@@ -178,22 +184,23 @@ _MEANING_OF_CODE: dict[int, str] = {
 
 _HINT: dict[int, str] = {
     _K.UNRELEASED_INSTANCE_ID: (
-        "; the worker id is still held by a former member: wait until its session ends on the"
-        " broker, or give this worker another ONCEFLOW_WORKER_ID"
+        ". The worker id is still held by a former group member. Wait until its session times out "
+        "on the broker, or give this worker another ONCEFLOW_WORKER_ID"
     ),
     _K.FENCED_INSTANCE_ID: (
-        "; another worker joined by the same name: give each its own ONCEFLOW_WORKER_ID, or delete"
-        " the folder names in the data directory of a cloned machine"
+        ". Another worker joined the group with the same worker id. Give each worker its own "
+        "ONCEFLOW_WORKER_ID, or, on a cloned machine, delete the directory 'names' in the data "
+        "directory"
     ),
     _K.OFFSET_METADATA_TOO_LARGE: (
-        f"; markers take up to {MARKER_BYTES_MAX} bytes: raise the brokers' "
+        f". Commit markers need up to {MARKER_BYTES_MAX} bytes; raise the brokers' "
         "offset.metadata.max.bytes above that"
     ),
     _K.INVALID_COMMIT_OFFSET_SIZE: (
-        "; the offsets of one commit are larger than __consumer_offsets takes: raise its "
+        ". The offsets of one commit exceed the size limit of __consumer_offsets; raise its "
         "max.message.bytes, or run more workers"
     ),
-    _K._AUTHENTICATION: "; check sasl.username, sasl.password and sasl.mechanism",
+    _K._AUTHENTICATION: ". Check sasl.username, sasl.password and sasl.mechanism",
 }
 
 
@@ -312,8 +319,8 @@ def advice_for(bootstrap_servers: str) -> str:
     port = servers[0][2]
     option = "" if port == "9092" else f" --port {port}"
     return (
-        f" Start one there with 'onceflow kafka start{option}', or name the brokers with the "
-        "variable ONCEFLOW_BROKER, as in a container."
+        f" Start a local broker with 'onceflow kafka start{option}', or set ONCEFLOW_BROKER if "
+        "the brokers run elsewhere, for example outside this container."
     )
 
 
@@ -331,7 +338,9 @@ def require_listener(bootstrap_servers: str) -> None:
         except OSError:
             pass
         return
-    raise Unreachable(f"No Kafka runs at {bootstrap_servers}. Nothing was done.{advice}")
+    raise Unreachable(
+        f"No Kafka broker is running at {bootstrap_servers}. Nothing was changed.{advice}"
+    )
 
 
 class OnlyLogged:
@@ -365,8 +374,9 @@ class OnlyLogged:
         self.disconnects += is_disconnect
         if facility == "IMPLICITACK":
             self.doubt = TransactionAborted(
-                "A broker took records and may have refused earlier ones of their partition "
-                f"({names[-1]}). The epoch is aborted and its input replayed; nothing is lost."
+                "A broker accepted records but may have rejected earlier records for the same "
+                f"partition ({names[-1]}). The transaction is aborted and its input will be "
+                "reprocessed, so no data is lost."
             )
         if level >= self._level and (self._is_shown or not is_disconnect):
             self._logger.log(level, text, facility, *names)
@@ -420,9 +430,10 @@ class Connection:
             return None
         if self._is_certificate_refused:
             return ConfigError(
-                f"{doing}: the brokers want a client certificate that they know"
-                f" ({self.last.str()}). Nothing was committed. Set kafka.ssl.certificate.location"
-                " and kafka.ssl.key.location, because an SSL context does not give its own away"
+                f"{doing}: the brokers require a client certificate that they trust "
+                f"({self.last.str()}). Nothing was committed. Set kafka.ssl.certificate.location "
+                "and kafka.ssl.key.location; onceflow cannot extract them from an SSL context. "
+                "See app/docs/security.md."
             )
         return classify(self.last, doing)
 
@@ -438,9 +449,10 @@ class Connection:
         refused = self.refusal(doing)
         if refused is not None:
             return refused
-        said = f" The client said last: {self.last.str()}." if self.last is not None else ""
+        said = f" Last client error: {self.last.str()}." if self.last is not None else ""
         return Unreachable(
-            f"{doing}: no answer within {bound_s:g} s; nothing is lost, work waits.{said} Check"
-            " that the brokers run, that the bootstrap and the brokers' advertised addresses can"
-            " be reached from here, and that security.protocol fits"
+            f"{doing}: no response within {bound_s:g} s. No data is lost, but processing waits "
+            f"for Kafka.{said} Check that the brokers are running, that their bootstrap and "
+            "advertised addresses are reachable from this host, and that security.protocol "
+            "matches their listener"
         )

@@ -89,8 +89,9 @@ def _cluster(client: Any, timeout_s: float) -> ClusterFacts:
     )
     if not brokers:
         raise Unreachable(
-            "the cluster answers, but knows of no living broker, as after a pause; nothing was "
-            "changed. Wait until the brokers have reported back, or look at their logs"
+            "the cluster responds but reports no live brokers, which can happen after a pause. "
+            "Nothing was changed. Wait until the brokers have registered again, or check their "
+            "logs"
         )
     resource = ConfigResource(ResourceType.BROKER, str(brokers[0].broker_id))
     future: Any = client.describe_configs([resource], request_timeout=timeout_s)[resource]
@@ -177,7 +178,7 @@ async def examine_creation(admin: Admin, names: frozenset[str]) -> frozenset[str
             return error.args[0].code() in _DENIED
         return False
 
-    return await admin.ask("try to make topics", forbidden) if names else names
+    return await admin.ask("validate topic creation", forbidden) if names else names
 
 
 _SUPPORT = re.compile(r"ApiKey \S+ \((\d+)\) Versions \d+\.\.(\d+)")

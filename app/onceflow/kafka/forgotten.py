@@ -88,8 +88,8 @@ def noted(value: bytes) -> Noted:
         return _noted(_Bytes(value))
     except (struct.error, UnicodeDecodeError) as error:
         raise ConfigError(
-            "The brokers write their log of transactions in a form that this version of onceflow "
-            "does not know, so it ended none of them. Install a newer version."
+            "This version of onceflow does not support the format of the brokers' transaction log "
+            "(__transaction_state), so it did not end any hanging transactions. Upgrade onceflow."
         ) from error
 
 
@@ -156,7 +156,7 @@ async def end_again(
                 producer._txn_manager.maybe_add_partition_to_txn(partition)
         await (producer.commit_transaction() if is_commit else producer.abort_transaction())
     except aiokafka.errors.KafkaError as error:
-        raise Unreachable(f"what {name} has open was not ended: {error!r}") from error
+        raise Unreachable(f"could not end the open transaction of {name}: {error!r}") from error
     finally:
         await producer.stop()
 
@@ -234,7 +234,10 @@ def _reached(config: ClientConfig) -> dict[str, Any]:
     if "SASL" in protocol:
         mechanism = options.get("sasl.mechanism") or options.get("sasl.mechanisms", "GSSAPI")
         if not mechanism.startswith(("PLAIN", "SCRAM")):
-            raise ConfigError(f"the login by {mechanism} is known to librdkafka only")
+            raise ConfigError(
+                "the repair of hanging transactions does not support the SASL mechanism "
+                f"{mechanism}, only PLAIN and SCRAM"
+            )
         reached["sasl_mechanism"] = mechanism
         reached["sasl_plain_username"] = options.get("sasl.username")
         reached["sasl_plain_password"] = options.get("sasl.password")

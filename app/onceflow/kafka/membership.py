@@ -95,11 +95,11 @@ def lets_others_join(versions: Mapping[int, int]) -> bool:
 def require_protocol(versions: Mapping[int, int]) -> None:
     """Refuse brokers with which a worker could commit nothing after others join."""
     if not lets_others_join(versions):
-        raise ConfigError(TOO_OLD + ". Nothing was consumed. " + TOO_OLD_ACTION)
+        raise ConfigError(TOO_OLD + ". No records were processed. " + TOO_OLD_ACTION)
 
 
 TOO_OLD = (
-    "group_protocol is consumer, and the brokers are older than Kafka 4.3: they refuse the commits "
-    "of a worker whose partitions stay when others join"
+    "group_protocol is consumer, but the brokers are older than Kafka 4.3: when other workers "
+    "join, such brokers reject the commits of a worker that keeps its partitions"
 )
 TOO_OLD_ACTION = "Set group_protocol=classic, or upgrade the brokers to 4.3 or later."

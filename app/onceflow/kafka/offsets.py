@@ -110,9 +110,9 @@ class Pending(OnceflowError):  # noqa: N818 - named as the protocol names the st
 
     def __init__(self, group: str, partitions: frozenset[Partition], waited_s: float) -> None:
         super().__init__(
-            f"the offsets of group {group} stay pending after {waited_s:.1f} s: a transaction with"
-            " them is open, so whether it commits is not decided. Fence its owner, or wait for the"
-            f" transaction timeout. Asked for: {sorted(partitions)}"
+            f"the offsets of group {group} are still pending after {waited_s:.1f} s: an open "
+            "transaction includes them, and its outcome is not decided yet. Fence its producer, "
+            f"or wait for the transaction timeout. Requested partitions: {sorted(partitions)}"
         )
         self.partitions = partitions
 
@@ -241,10 +241,10 @@ class CommittedOffsets:
                     return found
             if time.monotonic() >= end_s:
                 raise Unreachable(
-                    f"committed offsets of {group}: the broker that answers takes no commit "
-                    f"(tried for {time.monotonic() - begun_s:.1f} s), so another one may have "
-                    "replaced it as the group's coordinator. Its answer may be old and was not "
-                    "used; nothing is lost. Check that the brokers reach each other"
+                    f"committed offsets of {group}: the broker that responded does not accept "
+                    f"commits (tried for {time.monotonic() - begun_s:.1f} s), so it may no longer "
+                    "be the group coordinator. Its response may be stale and was not used; no "
+                    "data is lost. Check that the brokers can reach each other"
                 )
             time.sleep(limits.NOTE_LOOK_S)
 
@@ -399,9 +399,10 @@ def _metadata_of(row: TopicPartition) -> str:
         return row.metadata or ""
     except UnicodeDecodeError as error:
         raise DataAtRisk(
-            f"the committed offset of {row.topic}[{row.partition}] carries metadata that is no"
-            " text, so another program commits offsets of this group and resuming could lose or"
-            " double records. Stop it, then reset the group knowingly"
+            f"the committed offset of {row.topic}[{row.partition}] has metadata that is not valid "
+            "UTF-8, so another program commits offsets for this consumer group. Resuming could "
+            "lose or duplicate records. Stop that program, then reset the group's offsets to a "
+            "position that you have verified. See app/docs/troubleshooting.md."
         ) from error
 
 
@@ -460,9 +461,9 @@ def _is_committed(consumer: Consumer, rows: list[TopicPartition], doing: str) ->
     error: KafkaError = errors[0]
     if error.code() in _REFUSED:
         raise DataAtRisk(
-            f"{doing}: Kafka refused it ({error.name()}), because the group has members. Nothing "
-            "was committed by this. Stop all workers of the application, wait until their sessions "
-            "have ended (10 s by default), then run it again."
+            f"{doing}: Kafka rejected the commit ({error.name()}), because the consumer group has "
+            "active members. No offsets were committed. Stop all workers of the application, wait "
+            "until their sessions have timed out (10 s by default), then run the command again."
         )
     if kind_of(error) is not Unreachable:
         raise classify(error, doing)

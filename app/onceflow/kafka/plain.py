@@ -58,8 +58,9 @@ def enqueue(
         )
     except BufferError as error:
         raise ProducerFull(
-            f"the producer's queue is full ({len(client)} records wait); nothing is lost. Wait for"
-            " deliveries and produce again; if it lasts, check that the brokers answer"
+            f"the producer's queue is full (queued records: {len(client)}). No data is lost. Wait "
+            "for deliveries, then send again. If this persists, check that the brokers are "
+            "available"
         ) from error
     except KafkaException as error:
         raise classify(error.args[0], f"produce to {topic}") from error
@@ -126,8 +127,9 @@ class PlainProducer:
         self._hand_over()
         if left:
             raise Unreachable(
-                f"{left} records were not acknowledged within {timeout_s} s and may be delivered"
-                " later. Check that the brokers answer"
+                f"Kafka did not acknowledge all records within {timeout_s} s ({left} "
+                "outstanding); they may still be delivered later. Check that the brokers are "
+                "available"
             )
 
     async def stop(self, timeout_s: float = 10.0) -> None:

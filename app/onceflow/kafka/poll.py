@@ -92,8 +92,9 @@ def seek(consumer: Consumer, offsets: Mapping[Partition, int]) -> None:
                 # The partition's fetcher does not run yet; librdkafka calls that a wrong state.
                 if time.monotonic() > deadline:
                     raise Unreachable(
-                        f"{topic}[{number}] cannot be positioned at {offset}:"
-                        f" {error.args[0].str()}. Nothing was read from it; start again"
+                        f"cannot seek to offset {offset} in {topic}[{number}]: "
+                        f"{error.args[0].str()}. No records were read from this partition; start "
+                        "again"
                     ) from error
                 time.sleep(0.002)
 
@@ -247,7 +248,7 @@ class PollThread:
         for partition, offset in offsets.items():
             invariant(
                 offset >= 0,
-                "INV-EPOCH-2: a partition starts at an explicit offset",
+                "INV-EPOCH-2: a partition must start at an explicit offset",
                 partition=partition,
                 offset=offset,
             )
@@ -320,7 +321,7 @@ class PollThread:
             if self.assignment is not None or not self._is_named or consumer.memberid():
                 consumer.commit(offsets=[place], asynchronous=True)
 
-        self._commands.add(act, "commit beside")
+        self._commands.add(act, "commit an offset outside a transaction")
 
     async def leave(self) -> None:
         """Let the group give this member's partitions away now; ``on_revoked`` is called first.
@@ -338,8 +339,9 @@ class PollThread:
         while self._thread.is_alive():
             if time.monotonic() > deadline:
                 raise Unreachable(
-                    f"the consumer did not close within {limits.CLOSE_S_MAX} s; its partitions are"
-                    " free after the session timeout, nothing is lost. End the process"
+                    f"the consumer did not close within {limits.CLOSE_S_MAX} s. Its partitions "
+                    "will be reassigned after the session timeout, and no data is lost. Stop the "
+                    "process"
                 )
             await asyncio.sleep(0.005)
 
@@ -388,8 +390,8 @@ class PollThread:
         while consumer.memberid():
             if time.monotonic() > deadline:
                 raise Unreachable(
-                    f"the group was not left within {limits.CLOSE_S_MAX} s; it gives the partitions"
-                    " to others when the session is over. Nothing is lost"
+                    f"the consumer could not leave the group within {limits.CLOSE_S_MAX} s. Its "
+                    "partitions will be reassigned after the session timeout, and no data is lost"
                 )
             consumer.consume(1, 0.005)
 
@@ -561,7 +563,7 @@ class PollThread:
         self._moved[partition] += 1
         invariant(
             self._moved[partition] <= limits.SEEKS_AGAIN_MAX,
-            "INV-EPOCH-3: records off the position were delivered after a seek",
+            "INV-EPOCH-3: after a seek, the consumer delivered records from the wrong offset",
             partition=partition,
             position=position,
             offset=offset,
@@ -591,8 +593,9 @@ class PollThread:
         if is_name_taken(error) and since_loss_s < _LATE_S_MAX:
             self._is_name_refused = True
             failure = Unreachable(
-                "Kafka has fenced this worker just after it lost a connection or its session,"
-                " probably for a late request of its own. Nothing is lost; it joins the group again"
+                "Kafka fenced this worker just after it lost a connection or its group session, "
+                "probably because one of its own requests arrived late. No data is lost; the "
+                "worker rejoins the consumer group"
             )
         if message.topic() is not None and isinstance(
             failure, (OutcomeUnknown, SerializationError)
@@ -601,7 +604,7 @@ class PollThread:
             partition = Partition(str(message.topic()), message.partition() or 0)
             self._failed_reads[partition] += 1
             if self._failed_reads[partition] < limits.FAILED_READS_MAX:
-                failure = Unreachable(f"{failure}. It is read again")
+                failure = Unreachable(f"{failure}. The read will be retried")
         self._post(self._on_failure, failure)
 
     def _fetch_again(self, consumer: Consumer) -> None:
@@ -723,9 +726,10 @@ class PollThread:
             self._post(
                 self._on_failure,
                 TransactionAborted(
-                    f"partitions were given up unreleased, because that took over {bound_s} s: the"
-                    " broker refuses a later commit of them, and their next owner fences us first."
-                    " Nothing is lost; look for what keeps the event loop busy"
+                    "revoked partitions were handed over without a release, because releasing "
+                    f"them took longer than {bound_s} s. The broker rejects any later commit for "
+                    "them, and their next owner fences this worker first. No data is lost. Check "
+                    "what is blocking the event loop"
                 ),
             )
             return

@@ -74,5 +74,7 @@ class Commands:
                 # Loop and thread may both empty the queue, so that it can be empty only now.
                 return
             command.answer.set_exception(
-                Unreachable(f"{command.doing}: the poll thread has ended; stop the worker")
+                Unreachable(
+                    f"{command.doing}: the consumer's poll thread has exited. Stop the worker"
+                )
             )

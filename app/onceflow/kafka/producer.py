@@ -204,7 +204,7 @@ class TransactionalProducer:
                 self._hand_over(topic)
             return
         if not self._hand_over(topic):
-            raise ProducerFull(f"the producer's queue is full ({self.queued} records wait)")
+            raise ProducerFull(f"the producer's queue is full (queued records: {self.queued})")
         enqueue(self._client, topic, value, key, partition, timestamp_ms, headers, on_delivery)
 
     def savepoint(self) -> Callable[[], bool]:
@@ -362,8 +362,9 @@ class TransactionalProducer:
                 return
             if left_s <= 0:
                 raise Unreachable(
-                    f"{left} records were not acknowledged within {timeout_s} s; their transaction"
-                    " has not committed and its input is not lost. Check that the brokers answer"
+                    f"Kafka did not acknowledge all records within {timeout_s} s ({left} "
+                    "outstanding). Their transaction has not committed, and its input is not "
+                    "lost. Check that the brokers are available"
                 )
 
     def send_offsets(
@@ -383,20 +384,20 @@ class TransactionalProducer:
         """
         invariant(
             offsets,
-            "INV-EPOCH-2: a transaction without offsets would commit unfenced",
+            "INV-EPOCH-2: a transaction must include offsets, or its commit would bypass fencing",
             transactional_id=self.transactional_id,
         )
         rows: list[TopicPartition] = []
         for partition, offset, metadata in offsets:
             invariant(
                 offset >= 0,
-                "INV-EPOCH-2: librdkafka drops negative offsets without a word",
+                "INV-EPOCH-2: offsets must not be negative, because librdkafka silently drops them",
                 partition=partition,
                 offset=offset,
             )
             invariant(
                 len(metadata.encode()) <= limits.MARKER_BYTES_MAX,
-                "INV-EPOCH-1: a marker fits its bound",
+                "INV-EPOCH-1: a commit marker must fit its size limit",
                 partition=partition,
                 size_bytes=len(metadata.encode()),
             )
@@ -445,8 +446,8 @@ class TransactionalProducer:
         """Return why the open transaction takes nothing more, once all delivery reports are in."""
         self._settle(limits.ABORT_STEP_S)
         return self._failure() or TransactionAborted(
-            "the transaction takes nothing more, and the client does not say why; it is aborted"
-            " and its input replayed"
+            "the transaction accepts no more records, and the Kafka client reports no reason. It "
+            "is aborted, and its input will be reprocessed"
         )
 
     def _failure(self) -> OnceflowError | None:
@@ -463,7 +464,7 @@ class TransactionalProducer:
             if failure.txn_requires_abort():
                 return classify(failure, "transaction")
             return self._logged.doubt
-        raise InvariantViolation("INV-EPOCH-1: a transaction that is ended was begun")
+        raise InvariantViolation("INV-EPOCH-1: a transaction must have begun before it is ended")
 
     def destroy(self) -> None:
         """Give the producer up without ending its transaction; idempotent.
@@ -515,7 +516,8 @@ class TransactionalProducer:
     def _client(self) -> Producer:
         if self._producer is None:
             raise InvariantViolation(
-                f"INV-EPOCH-1: a spent producer is not used again ({self.transactional_id})"
+                "INV-EPOCH-1: a discarded producer must not be used again "
+                f"({self.transactional_id})"
             )
         return self._producer
 
@@ -653,8 +655,9 @@ class ToolWriter:
             raise ended.error
         if ended.outcome is not EndOutcome.COMMITTED:
             raise OutcomeUnknown(
-                f"Whether the last batch was committed is not known: {ended.error}. Nothing is "
-                "lost or doubled by running the command again: it looks first what is there."
+                f"It is unknown whether the last batch was committed: {ended.error}. You can "
+                "safely run the command again: it first checks what was already written, so no "
+                "records are lost or duplicated."
             ) from ended.error
 
     def _write(
@@ -682,15 +685,15 @@ class ToolWriter:
 
     def _taken_over(self) -> DataAtRisk:
         return DataAtRisk(
-            f"Another run with the transactional id {self._id} took over. The last batch of this "
-            "one was not committed, and the other one goes on. Let it end, then look what is left "
-            "to do."
+            f"Another command with the transactional id {self._id} has fenced this one and is "
+            "still running. The last batch of this command was not committed. Wait for the other "
+            "command to finish, then check what remains to be done."
         )
 
     @property
     def _held(self) -> TransactionalProducer:
         if self._producer is None:
-            raise RuntimeError("the writer has no producer; take the id over first")
+            raise RuntimeError("the writer has no producer; take over the transactional id first")
         return self._producer
 
     def _produce(self, record: Outgoing) -> None:

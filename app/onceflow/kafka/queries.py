@@ -261,8 +261,9 @@ def _list_offsets_once(
         # went away while it was asked. Taken for an offset it would look like a truncated log.
         names = ", ".join(f"{p.topic}[{p.number}]" for p in unanswered)
         raise Unreachable(
-            f"Kafka told no offset of {names}: their broker went away while it was asked. Nothing "
-            f"was decided by it. Check the brokers, then start again."
+            f"Kafka returned no offsets for {names}: the broker became unavailable during the "
+            "request. No action was taken on the incomplete response. Check the brokers, then "
+            "start again."
         )
     return found
 
@@ -282,7 +283,7 @@ def _is_passing(
             raise KafkaException(
                 KafkaError(
                     KafkaError.UNKNOWN_TOPIC_OR_PART,
-                    f"{name} does not exist, or has not so many partitions ({max(numbers) + 1})",
+                    f"{name} does not exist, or has no partition {max(numbers)}",
                 )
             )
     return True

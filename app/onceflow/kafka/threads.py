@@ -68,7 +68,7 @@ class CallThread:
             answer.cancel()
             raise
         if not done:
-            self._stuck_in = f"{_name_of(call)} (allowed: {timeout_s} s)"
+            self._stuck_in = f"{_name_of(call)} (timeout: {timeout_s} s)"
             raise self._stuck(self._stuck_in)
         return cast("T", answer.result())
 
@@ -79,10 +79,10 @@ class CallThread:
     @staticmethod
     def _stuck(where: str) -> OutcomeUnknown:
         return OutcomeUnknown(
-            f"a call of the Kafka client, or of a sink, did not come back in its time: {where}."
-            " Whether it took effect is not known. This worker must end; the next incarnation"
-            " fences it and reads the marker, so that nothing is lost or doubled. Check that the"
-            " brokers, or the sink, answer"
+            f"a call to the Kafka client or to a sink timed out: {where}. It is unknown whether "
+            "the call took effect, so this worker must exit. The next worker instance fences it "
+            "and reads the commit marker, so no records are lost or duplicated. Check that the "
+            "brokers and the sinks are available"
         )
 
     def _main(self) -> None:

@@ -125,7 +125,9 @@ def value_reader(schema: Any, named: Mapping[str, Any], start: int) -> Callable[
     def read_whole(data: bytes) -> Any:
         value, end = read(data, start)
         if end != len(data):
-            raise ValueError(f"the schema describes {end} bytes, and there are {len(data)}")
+            raise ValueError(
+                f"the Avro value ends at byte {end}, but the data has a length of {len(data)}"
+            )
         return value
 
     def read_bounded(data: bytes) -> Any:
@@ -143,7 +145,7 @@ def read_long(data: bytes, at: int) -> tuple[int, int]:
     found, shift = byte & 127, 7
     while byte > 127:  # noqa: PLR2004
         if shift > 63:  # noqa: PLR2004 - bits of a long
-            raise ValueError("a number takes more than 64 bits")
+            raise ValueError("an Avro integer is longer than 64 bits")
         byte = data[at]
         at += 1
         found |= (byte & 127) << shift
@@ -154,7 +156,7 @@ def read_long(data: bytes, at: int) -> tuple[int, int]:
 def _read_size(data: bytes, at: int) -> tuple[int, int]:
     size, at = read_long(data, at)
     if not 0 <= size <= len(data) - at:
-        raise ValueError(f"{size} bytes are announced, and {len(data) - at} are left")
+        raise ValueError(f"invalid length prefix {size} (remaining bytes: {len(data) - at})")
     return size, at
 
 
@@ -209,7 +211,7 @@ def decimal_of(digits: bytes, scale: int) -> Decimal:
     """Return a decimal with all its digits, even if the schema allows fewer."""
     if len(digits) > AVRO_DECIMAL_BYTES_MAX:
         raise ValueError(
-            f"a decimal has {len(digits):,} bytes, more than {AVRO_DECIMAL_BYTES_MAX:,}"
+            f"a decimal has {len(digits):,} bytes; the limit is {AVRO_DECIMAL_BYTES_MAX:,}"
         )
     return Decimal(int.from_bytes(digits, "big", signed=True)).scaleb(-scale, _EXACT)
 
@@ -316,7 +318,10 @@ class _Readers:
         def read_counted(data: bytes, at: int) -> tuple[Any, int]:
             self.empty_left -= empty
             if self.empty_left < 0:
-                raise ValueError("it has too many values without data to keep them")
+                raise ValueError(
+                    "the data expands to too many zero-length values, such as nulls or empty "
+                    "records"
+                )
             return read(data, at)
 
         return read_counted
@@ -376,7 +381,7 @@ def _fixed(size: int) -> Reader:
     def read(data: bytes, at: int) -> tuple[bytes, int]:
         end = at + size
         if end > len(data):
-            raise ValueError("the data ends too early")
+            raise ValueError("unexpected end of data")
         return data[at:end], end
 
     return read

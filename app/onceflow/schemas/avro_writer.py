@@ -58,23 +58,23 @@ def _whole(value: Any) -> None:
         return
     number = cast("Any", value)
     if number != int(number):
-        raise ValueError(f"{number!r} is no whole number")
+        raise ValueError(f"{number!r} is not an integer")
 
 
 def _short(value: Any) -> None:
     _whole(value)
     if value.__class__ is int and not -(2**31) <= value < 2**31:
-        raise ValueError(f"{value} takes more than the 32 bits of an int")
+        raise ValueError(f"{value} does not fit in a 32-bit Avro int")
 
 
 def _truth(value: Any) -> None:
     if value not in (False, True):
-        raise ValueError(f"{value!r} is neither true nor false")
+        raise ValueError(f"{value!r} is not a boolean")
 
 
 def _nothing(value: Any) -> None:
     if value is not None:
-        raise ValueError(f"{value!r} stands where the schema has null")
+        raise ValueError(f"the schema requires null; got {value!r}")
 
 
 def _real(code: str) -> Check:
@@ -85,7 +85,7 @@ def _real(code: str) -> Check:
         packed = number.pack(value)
         if value.__class__ is int and number.unpack(packed)[0] != value:
             raise ValueError(
-                f"{value} has more digits than a float of {8 * number.size} bits holds"
+                f"{value} cannot be represented exactly as a {8 * number.size}-bit float"
             )
 
     return check
@@ -149,7 +149,7 @@ class _Defaults:
             )
         if self._counts[place] > AVRO_DEFAULTS_MAX:
             raise ValueError(
-                f"the defaults of {name} have more than {AVRO_DEFAULTS_MAX:,} values in them"
+                f"the defaults of {name} contain more than {AVRO_DEFAULTS_MAX:,} values"
             )
         return self._counts[place]
 
@@ -196,7 +196,7 @@ class _Checks:
 def _members(check: Check | None) -> Check:
     def check_members(value: Any) -> None:
         if not isinstance(value, Mapping):
-            raise TypeError(f"{value!r:.200} is no mapping")
+            raise TypeError(f"{value!r:.200} is not a dict")
         if check is not None:
             for each in cast("Mapping[str, Any]", value).values():
                 check(each)
@@ -207,7 +207,7 @@ def _members(check: Check | None) -> Check:
 def _items(check: Check | None) -> Check:
     def check_items(value: Any) -> None:
         if isinstance(value, str | bytes | Mapping):
-            raise TypeError(f"{value!r:.200} is no list")
+            raise TypeError(f"{value!r:.200} is not a list")
         if check is not None:
             for each in value:
                 check(each)
@@ -343,7 +343,9 @@ class _Choices:
         fits, chosen = self._chosen(branches, value)
         self._unions -= 1
         if not fits and not self._unions:
-            raise ValueError(f"{value!r:.200} is none of {', '.join(map(_name, branches))}")
+            raise ValueError(
+                f"{value!r:.200} matches no type of the union: {', '.join(map(_name, branches))}"
+            )
         return fits, chosen
 
     def _chosen(self, branches: list[Any], value: Any) -> tuple[bool, Any]:
@@ -387,7 +389,9 @@ def avro_writer(
     known = {field["name"]: field["type"] for field in parsed["fields"]}
     is_wrapped = known.keys() == {WHOLE} and parsed["name"] == WHOLE
     if model is not None and not is_wrapped and (lost := model.fields.keys() - known.keys()):
-        raise ValueError(f"it lacks the fields {', '.join(sorted(lost))} of {model.name}")
+        raise ValueError(
+            f"the schema lacks these fields of {model.name}: {', '.join(sorted(lost))}"
+        )
 
     def write_record(value: Any) -> bytes:
         if check is not None:
@@ -421,5 +425,5 @@ def _with_zone(time: datetime) -> datetime:
 def _not_negative(duration: timedelta) -> timedelta:
     """Refuse a negative duration: fastavro would write it, but no reader accepts it."""
     if duration < timedelta():
-        raise ValueError(f"{duration} is negative, which no duration of Avro is")
+        raise ValueError(f"{duration} is negative, and an Avro duration cannot be negative")
     return duration

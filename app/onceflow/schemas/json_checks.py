@@ -82,8 +82,8 @@ class Patterns:
             return regex.search(pattern, text, timeout=max(self.left_s, 0.001)) is not None
         except TimeoutError:
             raise ValueError(
-                f"its patterns take longer than {JSON_SCHEMA_PATTERNS_S_MAX:g} s, the last one "
-                f"was {pattern!r:.200}"
+                f"matching the schema's patterns took longer than {JSON_SCHEMA_PATTERNS_S_MAX:g} "
+                f"s; the last pattern was {pattern!r:.200}"
             ) from None
         finally:
             self.left_s -= thread_time() - begun_s
@@ -111,8 +111,8 @@ class _Part(dict[str, Any]):
         self.steps.left -= 1
         if self.steps.left < 0:
             raise ValueError(
-                "its schema refers to itself too often: checking it takes more than "
-                f"{JSON_SCHEMA_STEPS_PER_BYTE_MAX} steps for each byte"
+                "the schema refers to itself too often: validation takes more than "
+                f"{JSON_SCHEMA_STEPS_PER_BYTE_MAX} steps per byte"
             )
         return super().get(key, default)
 

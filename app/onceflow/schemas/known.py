@@ -104,8 +104,9 @@ class Wish(NamedTuple):
             name = self.model.name
         else:
             raise ConfigError(
-                f"schema_subjects={strategy!r} names subjects after classes, and the {self.part}s "
-                f"of {self.topic} have none. Nothing was written. Give it {self.part}_type=."
+                f"schema_subjects={strategy!r} derives subject names from classes, but no class "
+                f"is declared for the {self.part}s of {self.topic}. Nothing was written. Set "
+                f"{self.part}_type= on the topic."
             )
         return name if strategy == "record" else f"{self.topic}-{name}"
 
@@ -168,11 +169,14 @@ class Schemas:
             if found is not None:
                 self._keep(prefix, found)
                 return
-            why = "the registry has none of that name"
+            why = "the registry has no schema with that id"
         except OnceflowError:
             raise
         except Exception as error:  # noqa: BLE001 - libraries raise what they like at a foreign schema
-            why = f"it cannot be read: {str(error) or type(error).__name__:.{_WHY_CHARS_MAX}}"
+            why = (
+                "the schema cannot be loaded: "
+                f"{str(error) or type(error).__name__:.{_WHY_CHARS_MAX}}"
+            )
         if len(self._unusable) >= _UNUSABLE_MAX:
             self._unusable.clear()
         self._unusable[prefix] = why
@@ -180,7 +184,7 @@ class Schemas:
     def _keep(self, prefix: bytes, schema: SchemaText) -> None:
         at = len(prefix)
         if rule := rule_in_the_way(schema.rules, Use.READ):
-            raise ValueError(f"it has the rule {rule}, which is not carried out here")
+            raise ValueError(f"it has the rule {rule}, and onceflow does not execute schema rules")
         if schema.kind == AVRO:
             from onceflow.schemas.avro_reader import parse_avro, value_reader  # noqa: PLC0415 - quick starts
 
@@ -192,7 +196,7 @@ class Schemas:
             protobuf = self.protobufs[prefix] = ProtobufSchema(schema.text, schema.references)
             self.readers[prefix] = lambda value: protobuf.read(value, at)
         elif schema.kind != JSON:
-            raise ValueError(f"{schema.kind} is no format that is read here")
+            raise ValueError(f"the schema type {schema.kind} is not supported")
         else:
             self.readers[prefix] = lambda value: read_json(value[at:])
             if has_bytes(schema):
@@ -212,10 +216,12 @@ class Schemas:
         """Return the prefix of a value, if its schema is known; raises as `read`."""
         prefix = prefix_of(value)
         if prefix is None:
-            raise ValueError(f"it names no schema: it begins with {value[:5]!r}")
+            raise ValueError(
+                f"the data has no Schema Registry header: it begins with {value[:5]!r}"
+            )
         if prefix not in self.readers:
-            why = self._unusable.get(prefix, "it is not known")
-            raise ValueError(f"its schema is {_shown(prefix)}, and {why}")
+            why = self._unusable.get(prefix, "the schema has not been loaded")
+            raise ValueError(f"the data was written with schema id {_shown(prefix)}, but {why}")
         return prefix
 
     def check_rules(self, wish: Wish, uses: frozenset[Use]) -> None:
@@ -248,19 +254,19 @@ class Schemas:
             number = self.registry.register(subject, wish.kind, text)
             return _writer(Registered(number, SchemaText(wish.kind, text, imports)), wish)
         if found is None or found.schema.kind != wish.kind:
-            what = "no schema" if found is None else f"a schema in {found.schema.kind}"
+            what = "no schema" if found is None else f"a schema of type {found.schema.kind}"
             raise ConfigError(
-                f"The registry has {what} for {subject}, with which the {wish.part}s of "
-                f"{wish.topic} are to be written in {wish.kind}. Nothing was written. Register it, "
-                "or let "
-                'schema_registration="allow" register that of a class.'
+                f"The {wish.part}s of {wish.topic} are to be written as {wish.kind}, but the "
+                f"registry has {what} for the subject {subject}. Nothing was written. Register a "
+                'matching schema, or set schema_registration="allow" to register one that is '
+                "generated from the class. See app/docs/schema-registry.md."
             )
         try:
             return _writer(found, wish)
         except UNREADABLE as error:
             raise ConfigError(
-                f"With the latest schema of {subject} the {wish.part}s of {wish.topic} cannot be "
-                f"written: {error}. Nothing was written. Register one that fits."
+                f"The {wish.part}s of {wish.topic} cannot be written with the latest schema of "
+                f"{subject}: {error}. Nothing was written. Register a schema that matches them."
             ) from error
 
 
@@ -268,10 +274,11 @@ def _check_rules(found: Registered | None, subject: str, use: Use) -> None:
     rule = None if found is None else rule_in_the_way(found.schema.rules, use)
     if rule is not None:
         raise ConfigError(
-            f"The schema of {subject} has the rule {rule}, and onceflow carries out no rules: what "
-            "it writes would lack an encryption or a check, and what it reads would stay "
-            "encrypted. Nothing was consumed. Let a program with Confluent's serializers convert "
-            "the topic, or disable the rule."
+            f"The schema of {subject} has the rule {rule}, and onceflow does not execute schema "
+            "rules: it would write records without the encryption or validation, and would not "
+            "decrypt the records that it reads. No records were processed. Convert the topic with "
+            "a program that uses Confluent's serializers, or disable the rule. See "
+            "app/docs/schema-registry.md."
         )
 
 

@@ -193,8 +193,9 @@ def member_of(annotation: Any) -> Any:
 
 def _unsupported(model: Model, name: str, annotation: Any) -> ConfigError:
     return ConfigError(
-        f"{model.name}.{name} is {annotation!r}, which has no type in a schema here. Nothing was "
-        "written. Register a schema by hand: without schema_registration the latest one is used."
+        f"Cannot generate a schema for {model.name}.{name}: the type {annotation!r} is not "
+        "supported. Nothing was written. Register a schema manually; without schema_registration, "
+        "onceflow uses the latest registered schema. See app/docs/reference/type-mappings.md."
     )
 
 
@@ -214,8 +215,8 @@ def _base64(value: bytes) -> str:
 
 def _refused(value: bytes) -> str:
     raise ValueError(
-        f"{value!r:.100} has no form in JSON unless the schema says so: give its field "
-        '"connect.type": "bytes", as Kafka Connect does'
+        f"{value!r:.100} cannot be serialized as JSON unless the schema declares the field as "
+        'bytes: add "connect.type": "bytes" to the field, as Kafka Connect does'
     )
 
 

@@ -57,7 +57,7 @@ def file_of(text: str, name: str) -> Any:
     """Return the ``FileDescriptorProto`` of a text."""
     found = _WORD.findall(text)
     if found and (rest := found[-1][1]):
-        raise ValueError(f"a comment or text in the schema has no end: {rest[:40]!r}")
+        raise ValueError(f"unterminated comment or string in the schema: {rest[:40]!r}")
     words = [word for word, _ in found if word]
     return _Parser(words).file(descriptor_pb2.FileDescriptorProto(name=name))
 
@@ -71,7 +71,7 @@ class _Parser:
     def _next(self) -> str:
         word = self._words[self._at]
         if not word:
-            raise ValueError("the schema ends too early")
+            raise ValueError("unexpected end of the schema")
         self._at += 1
         return word
 
@@ -85,7 +85,7 @@ class _Parser:
     def _expect(self, word: str) -> None:
         found = self._next()
         if found != word:
-            raise ValueError(f"{word!r} was expected in the schema, and {found!r} found")
+            raise ValueError(f"expected {word!r} in the schema, but found {found!r}")
 
     def _text(self) -> str:
         return self._bytes().decode()
@@ -96,7 +96,7 @@ class _Parser:
         while self._sees_text():
             parts.append(text_encoding.CUnescape(self._next()[1:-1]))
         if not parts:
-            raise ValueError(f"a text was expected in the schema, and {self._next()[:40]!r} found")
+            raise ValueError(f"expected a string in the schema, but found {self._next()[:40]!r}")
         return b"".join(parts)
 
     def _sees_text(self) -> bool:
@@ -141,7 +141,7 @@ class _Parser:
                 case "service" | "extend":
                     self._skip()
                 case word:
-                    raise ValueError(f"{word!r} is not known in schemas of Protobuf here")
+                    raise ValueError(f"unsupported keyword {word!r} in the Protobuf schema")
         return file
 
     def _syntax(self, file: Any, word: str, named: str) -> None:
@@ -186,7 +186,7 @@ class _Parser:
         try:
             cast("Any", text_format).Merge(text, options, **known)
         except text_format.ParseError as error:
-            raise ValueError(f"the option {name} cannot be read: {error}") from error
+            raise ValueError(f"cannot parse the option {name}: {error}") from error
 
     def _message(self, message: Any) -> None:
         def statement(word: str) -> None:

@@ -91,19 +91,19 @@ def _float(value: Any) -> Any:
     try:
         _FLOAT.pack(float(value))
     except OverflowError as error:
-        raise ValueError(f"{value!r} is too large for a float of 32 bits") from error
+        raise ValueError(f"{value!r} is too large for a 32-bit float") from error
     return value
 
 
 def _double(value: Any) -> Any:
     if value.__class__ is int and int(float(value)) != value:
-        raise ValueError(f"{value} has more digits than a double")
+        raise ValueError(f"{value} cannot be represented exactly as a double")
     return value
 
 
 def _bool(value: Any) -> Any:
     if value not in (0, 1):
-        raise ValueError(f"{value!r} is neither true nor false")
+        raise ValueError(f"{value!r} is not a boolean")
     return value
 
 
@@ -128,7 +128,7 @@ def _of_decimal(value: Any, places: int | None) -> Any:
         return value
     number = Decimal(value) if value.__class__ is int else value
     if not isinstance(number, Decimal) or not number.is_finite():
-        raise TypeError(f"{value!r} is no decimal")
+        raise TypeError(f"{value!r} is not a finite decimal")
     if places is not None:
         if number.adjusted() + places > _DIGITS_MAX:
             raise ValueError(f"{value} has more than {_DIGITS_MAX:,} digits")
@@ -175,7 +175,7 @@ def _of_time(value: Any) -> Any:
     if not isinstance(value, time):
         return value
     if value.tzinfo is not None:
-        raise ValueError(f"{value} has a zone")
+        raise ValueError(f"{value} has a time zone, which this field cannot store")
     parts = {"hours": value.hour, "minutes": value.minute, "seconds": value.second}
     return parts | {"nanos": value.microsecond * 1_000}
 
@@ -263,7 +263,8 @@ class Room:
         self._left -= fields
         if self._left < 0:
             raise ValueError(
-                f"with fields that are absent it has more than {self._most:,}: too many to keep"
+                f"the message expands to too many fields: more than {self._most:,}, including "
+                "unset fields"
             )
 
 
@@ -426,11 +427,13 @@ def _mapped(make: Maker, value: Mapping[Any, Any]) -> Any:
 
 def _listed(make: Maker | None, value: Any) -> Any:
     if value.__class__ is not list and isinstance(value, str | bytes | Mapping):
-        raise TypeError(f"{value!r:.100} is no list")
+        raise TypeError(f"{value!r:.100} is not a list")
     return value if make is None else [make(each) for each in value]
 
 
 def _check_union(given: Mapping[str, Any], union: list[str]) -> None:
     set_ = [name for name in union if given.get(name) is not None]
     if len(set_) > 1:
-        raise ValueError(f"{' and '.join(set_)} exclude each other (oneof): set the others to None")
+        raise ValueError(
+            f"{' and '.join(set_)} are mutually exclusive (oneof): set all but one to None"
+        )

@@ -86,7 +86,7 @@ def lost_of(message: Any, wanted: Any) -> list[str]:
     for field, value in message.ListFields():
         known = wanted.fields_by_number.get(field.number)
         if not _is_same(field, known):
-            lost.append(field.name if known is None else f"{field.name} (it has another type)")
+            lost.append(field.name if known is None else f"{field.name} (different type)")
             continue
         inner = known.message_type
         if inner is None:
@@ -157,7 +157,9 @@ class ProtobufSchema:
             return named, end
         depth, at = read_long(value, at)
         if not 0 <= depth <= _DEPTH_MAX:
-            raise ValueError(f"its message is said to be {depth} deep in the schema")
+            raise ValueError(
+                f"the message index in the header has an invalid nesting depth of {depth}"
+            )
         places: list[int] = []
         for _ in range(depth):
             place, at = read_long(value, at)
@@ -167,7 +169,7 @@ class ProtobufSchema:
             found.append(self._at(places, _all_inner))
         kinds = [each for each in found if each is not None and not each.GetOptions().map_entry]
         if not kinds:
-            raise ValueError(f"the schema has no message at {places}")
+            raise ValueError(f"the schema has no message at index {places}")
         return _only(kinds, wanted, value[at:]), at
 
     def _inner(self, kind: Any) -> list[Any]:
@@ -242,13 +244,13 @@ class ProtobufSchema:
             found = message.DESCRIPTOR
             if found.full_name != wanted.full_name:
                 raise ValueError(
-                    f"it is a {found.full_name}, and the schema has {wanted.full_name}"
+                    f"the value is a {found.full_name}, but the schema expects {wanted.full_name}"
                 )
             if found not in lacks:
                 lacks[found] = lacking(found, wanted)
             # The class may be newer than the schema, with which readers would not see new fields.
             if lacks[found] and (lost := lost_of(message, wanted)):
-                raise ValueError(f"the schema lacks its fields {', '.join(lost)}")
+                raise ValueError(f"the schema lacks these fields of the message: {', '.join(lost)}")
             return before + message.SerializeToString(deterministic=True)
 
         return write
@@ -256,7 +258,7 @@ class ProtobufSchema:
     def _alone(self, wanted: Any, value: Any) -> bytes:
         name = wrapper_for(value)
         if not is_wrapper(wanted) or name is None:
-            raise TypeError(f"{value!r:.100} is no {wanted.full_name}")
+            raise TypeError(f"{value!r:.100} is not a {wanted.full_name}")
         wrapper, place = self.message(name)
         return place + wrapper(value=value).SerializeToString()
 
@@ -277,8 +279,9 @@ def _only(kinds: list[Any], wanted: str | None, content: bytes) -> Any:
     if len(fits) != 1:
         names = " or a ".join(each.full_name for each in kinds)
         raise ValueError(
-            f"it is a {names}, as producers count the messages beside a map differently: give the "
-            "topic the class that protoc makes, or let the message stand outside of others"
+            f"the message type is ambiguous: it could be a {names}, because producers number "
+            "nested messages differently next to a map field. Declare the topic with the class "
+            "that protoc generates, or move the message to the top level of the schema"
         )
     return fits[0]
 
@@ -369,6 +372,6 @@ def _known_file(name: str) -> Any:
         found = import_module(f"{_KNOWN[folder]}{module}_pb2")
     except ImportError as error:
         raise ValueError(
-            f"it imports {name}, which Python's packages of Protobuf do not have"
+            f"the schema imports {name}, which the installed Protobuf packages do not provide"
         ) from error
     return descriptor_pb2.FileDescriptorProto.FromString(found.DESCRIPTOR.serialized_pb)

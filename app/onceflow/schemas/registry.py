@@ -45,8 +45,8 @@ class Registry:
     def __init__(self, url: str, token: str | None = None, tls: str | None = None) -> None:
         if find_spec("authlib") is None or find_spec("fastavro") is None:
             raise ConfigError(
-                "A schema registry is set, and its client is not installed. Nothing was consumed. "
-                "Install it: pip install 'onceflow[registry]'."
+                "schema_registry is set, but the Schema Registry client is not installed. No "
+                "records were processed. Install it with: pip install 'onceflow[registry]'."
             )
         # Takes a third of a second, so only applications with a registry import it.
         from confluent_kafka import schema_registry  # noqa: PLC0415
@@ -78,9 +78,9 @@ class Registry:
             self._client = self._library.SchemaRegistryClient.new_client(options)
         except (OSError, ValueError) as error:
             raise ConfigError(
-                f"The client of the schema registry {self.where} cannot be made: {error}. Nothing "
-                "was consumed. Correct schema_registry, schema_registry_tls, and SSL_CERT_FILE "
-                "if it is set."
+                f"Cannot create the client for the schema registry {self.where}: {error}. No "
+                "records were processed. Check schema_registry, schema_registry_tls, and "
+                "SSL_CERT_FILE if it is set."
             ) from error
 
     def close(self) -> None:
@@ -93,9 +93,9 @@ class Registry:
             is_there = self._client.get_subjects
         if self._ask(is_there) is None:
             raise ConfigError(
-                f"There is no schema registry at {self.where}: it answers, and does not know "
-                "/schemas/types. Nothing was consumed. Correct schema_registry; that of Apicurio "
-                "ends in /apis/ccompat/v7."
+                f"There is no schema registry at {self.where}: the server responds, but does not "
+                "serve /schemas/types. No records were processed. Check the URL in "
+                "schema_registry; for Apicurio, it ends in /apis/ccompat/v7."
             )
 
     def named(self, prefix: bytes) -> SchemaText | None:
@@ -169,7 +169,8 @@ class Registry:
                 )
                 if found is None:
                     raise ValueError(
-                        f"the schema refers to {each.subject}, which the registry lacks"
+                        f"the schema refers to the subject {each.subject}, which is not in the "
+                        "registry"
                     )
                 self._collect(found.schema, references)
                 references[each.name] = found.schema.schema_str
@@ -189,8 +190,9 @@ class Registry:
             raise self._refusal(error) from error
         except (OSError, ValueError, self._transport_error) as error:
             raise Unreachable(
-                f"The schema registry {self.where} does not answer: {error or type(error).__name__}"
-                ". No record is to blame; those that need it wait. Check that it runs."
+                f"The schema registry {self.where} is unavailable: "
+                f"{error or type(error).__name__}. Records that need it wait and do not count as "
+                "failed. Check that the registry is running."
             ) from error
 
     @property
@@ -202,15 +204,19 @@ class Registry:
     def _refusal(self, error: Any) -> OnceflowError:
         if error.http_status_code in _REFUSED:
             return ConfigError(
-                f"The schema registry {self.where} refuses us: {error}. Correct the login in "
-                "schema_registry, or schema_registry_token."
+                f"The schema registry {self.where} denied access: {error}. Check the credentials "
+                "in schema_registry, or schema_registry_token."
             )
         if error.http_status_code in _CONTRADICTS:
             return ConfigError(
-                f"The schema registry {self.where} refuses a schema: {error}. Nothing was written "
-                "with it. Change the class so that it fits to the earlier versions."
+                f"The schema registry {self.where} rejected a schema: {error}. Nothing was "
+                "written with that schema. Change the class so that it is compatible with the "
+                "earlier versions."
             )
-        return Unreachable(f"The schema registry {self.where} fails: {error}. Look at its log.")
+        return Unreachable(
+            f"The schema registry {self.where} returned an error: {error}. Check the registry's "
+            "log."
+        )
 
 
 def _check_urls(urls: str) -> None:
@@ -222,9 +228,9 @@ def _check_urls(urls: str) -> None:
             is_readable = False
         if not is_readable:
             raise ConfigError(
-                "schema_registry cannot be read as URLs with commas between them. Nothing was "
-                "consumed. Write them as https://user:password@host:8081, where / @ : ? # % , and "
-                "blanks of the password are percent-encoded."
+                "schema_registry is not a valid comma-separated list of URLs. No records were "
+                "processed. Use the form https://user:password@host:8081, and percent-encode "
+                "spaces, commas and / @ : ? # % in the password."
             )
 
 
@@ -232,7 +238,7 @@ def _check_encrypted(urls: str) -> None:
     """Refuse certificates that nothing would be checked with."""
     if any(url.strip().startswith("http://") for url in urls.split(",")):
         raise ConfigError(
-            "schema_registry_tls is set, and schema_registry begins with http://, so that nobody "
-            "would be checked, and the login sent in clear. Nothing was consumed. Write https://, "
-            "or unset schema_registry_tls."
+            "schema_registry_tls is set, but schema_registry has an http:// URL, so the server "
+            "would not be verified and credentials would be sent unencrypted. No records were "
+            "processed. Use https://, or unset schema_registry_tls."
         )

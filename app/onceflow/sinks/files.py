@@ -92,11 +92,12 @@ class Files(Participant):
         self._format = _format(format, schema, partition_by)
         if roll_rows < 1 or roll_bytes < 1 or roll_interval_s < 0:
             raise ConfigError(
-                "roll_rows and roll_bytes must be at least 1, and roll_interval_s not negative: "
-                f"they are {roll_rows}, {roll_bytes} and {roll_interval_s}"
+                "roll_rows and roll_bytes must be at least 1, and roll_interval_s must not be "
+                f"negative; got roll_rows={roll_rows}, roll_bytes={roll_bytes}, "
+                f"roll_interval_s={roll_interval_s}"
             )
         if location not in set(Location):
-            raise ConfigError(f'location={location!r} is neither "shared" nor "local"')
+            raise ConfigError(f'location must be "shared" or "local"; got {location!r}')
         self._limits = RollLimits(roll_rows, roll_bytes, roll_interval_s)
         self._location = Location(location)
         default = derived_name("files", self._directory.name, format)
@@ -104,8 +105,8 @@ class Files(Participant):
         self.label = self._directory.name
         if self.name.startswith("_"):
             raise ConfigError(
-                f"the name {self.name!r} begins with an underscore, and so would the names of its "
-                "files, which readers skip then; use another one"
+                f"the sink name {self.name!r} begins with an underscore. Its file names would "
+                "too, and readers skip such files. Choose another name."
             )
         self._opened: _Opened | None = None
 
@@ -147,8 +148,8 @@ class Files(Participant):
             roller.make()
         except OSError as error:
             raise Unreachable(
-                f"{root} cannot be made: {error}. Nothing was consumed or written; mend it, then "
-                "start again"
+                f"cannot create the directory {root}: {error}. No records were processed or "
+                "written. Fix the cause, then start again."
             ) from error
         self._opened = _Opened(place, branches, roller)
         self._opened.start()
@@ -209,7 +210,7 @@ class Files(Participant):
         Args:
             incarnation: The id of the worker instance.
         """
-        with self._being("closed to an incarnation"):
+        with self._being("fenced"):
             self._now_open().branches.raise_marker(incarnation)
 
     def close(self) -> None:
@@ -219,7 +220,7 @@ class Files(Participant):
 
     def _now_open(self) -> _Opened:
         if self._opened is None:
-            raise not_open(f"files sink {self.name}")
+            raise not_open(f"file sink {self.name}")
         return self._opened
 
     @contextmanager
@@ -229,8 +230,9 @@ class Files(Participant):
             yield
         except OSError as error:
             raise ParticipantUnavailable(
-                f"a branch in {self._directory} could not be {what}: {error}. It is tried again; "
-                "nothing is lost. Mend the file system, or make room on it"
+                f"a transaction of the file sink in {self._directory} could not be {what}: "
+                f"{error}. No data is lost, and the operation will be retried. Fix the file "
+                "system, or free up disk space."
             ) from error
 
 
@@ -270,8 +272,8 @@ class _Opened:
         trouble = self._trouble
         if isinstance(trouble, OSError):
             raise ParticipantUnavailable(
-                f"committed rows cannot become files: {trouble}. They are safe and wait; no more "
-                "are taken until it works again"
+                f"cannot write committed rows to output files: {trouble}. The rows are safely "
+                "buffered, but the sink accepts no new rows until it can write files again."
             ) from trouble
         if trouble is not None:
             raise trouble
@@ -291,14 +293,16 @@ class _Opened:
 
 def _format(kind: str, schema: object, partition_by: str | None) -> RowFormat:
     if partition_by is not None and (not partition_by or partition_by[0] in "._"):
-        raise ConfigError(f"partition_by={partition_by!r}: readers skip such directories")
+        raise ConfigError(
+            "partition_by must not be empty or begin with '.' or '_', because readers skip such "
+            f"directories; got {partition_by!r}"
+        )
     if kind == "json" and schema is None:
         return JsonFormat(partition_by)
     if kind == "parquet" and schema is not None:
         return ParquetFormat(schema_of(schema), partition_by)
     if kind not in _FORMATS:
-        raise ConfigError(f"format={kind!r} is none of {', '.join(_FORMATS)}")
-    raise ConfigError(
-        'format="parquet" needs a schema=, so that all files have the same columns, and '
-        'format="json" takes none'
-    )
+        raise ConfigError(f"format must be one of {', '.join(_FORMATS)}; got {kind!r}")
+    if kind == "json":
+        raise ConfigError('format="json" does not accept schema=')
+    raise ConfigError('format="parquet" requires schema=, so that all files have the same columns')

@@ -145,13 +145,13 @@ def settle(directory: Path, location: Location, host: str) -> SinkDirectory:
         place = _noted(hidden / "place.json", SinkDirectory(secrets.token_hex(8), location, host))
     except (PermissionError, NotADirectoryError, FileExistsError) as error:
         raise ConfigError(
-            f"the directory {directory} cannot be used by a files sink: {error}. Nothing was "
-            "consumed or written; let this user write in it, or name another one"
+            f"the file sink cannot use the directory {directory}: {error}. No records were "
+            "processed or written. Give this user write permission, or choose another directory."
         ) from error
     except OSError as error:
         raise Unreachable(
-            f"the file system of {directory} does not work: {error}. Nothing was consumed or "
-            "written; mend it, then start again"
+            f"the file system of {directory} reported an error: {error}. No records were "
+            "processed or written. Fix the file system, then start again."
         ) from error
     if place.location is Location.LOCAL and location is Location.SHARED:
         shared = msgspec.structs.replace(place, location=Location.SHARED)
@@ -159,16 +159,16 @@ def settle(directory: Path, location: Location, host: str) -> SinkDirectory:
         return shared
     if place.location is not location:
         raise ConfigError(
-            f"the directory {directory} is declared local here and was used as a shared one. "
-            'Nothing was consumed or written; declare location="shared", or, if all workers are '
-            f"on this host for good, remove {hidden / 'place.json'}"
+            f"the directory {directory} is declared local, but it was previously used with "
+            'location="shared". No records were processed or written. Set location="shared", or, '
+            f"if all workers will always run on this host, remove {hidden / 'place.json'}"
         )
     if location is Location.LOCAL and place.host != host:
         raise ConfigError(
-            f"the directory {directory} is declared local and belongs to the host {place.host}; "
-            f"this is {host}. Nothing was consumed or written, and rows prepared there are safe. "
-            f'Run all workers on that host, or declare location="shared" if every worker sees '
-            "this very directory"
+            f"the directory {directory} is declared local and belongs to the host {place.host}, "
+            f"but this worker runs on {host}. No records were processed or written, and the rows "
+            'prepared there are safe. Run all workers on that host, or set location="shared" if '
+            "all workers mount the same directory. See app/docs/sinks-files.md."
         )
     return place
 
@@ -184,8 +184,9 @@ def _probe(hidden: Path) -> None:
         sync_directory(hidden)
         if (after / "file").read_bytes() != b"probe" or before.exists():
             raise ConfigError(
-                f"the file system of {hidden} does not move a directory in one step, which the "
-                "safety of a files sink rests on; use another one"
+                f"the file system of {hidden} does not rename directories atomically, which the "
+                "file sink needs for exactly-once output. Use another file system. See "
+                "app/docs/sinks-files.md."
             )
     finally:
         for directory in (before, after):
@@ -243,9 +244,9 @@ class BranchStore:
         marker = self._marker(branch.incarnation)
         if marker is not None and marker >= branch.commit_epoch:
             raise Superseded(
-                f"commit epoch {branch.commit_epoch} cannot be prepared in {self._prepared}: epoch "
-                f"{marker} of this incarnation is committed there. Nothing is lost; the worker "
-                "starts again as another incarnation"
+                f"cannot prepare epoch {branch.commit_epoch} in {self._prepared}: epoch {marker} "
+                "of this worker instance is already committed there. No data is lost; the worker "
+                "starts again as a new instance."
             )
         if branch.incarnation not in self._begun:
             # Once in a process's life. Repeated after a raise it would undo the raise, if the raise
@@ -263,9 +264,9 @@ class BranchStore:
                 os.fsync(descriptor)
         except (FileNotFoundError, NotADirectoryError) as error:
             raise Superseded(
-                f"this process was judged dead: its partitions belong to another one, which closed "
-                f"{home} to it. Nothing of commit epoch {branch.commit_epoch} is stored; the "
-                "worker starts again as another incarnation"
+                "this worker was fenced: another worker has taken over its partitions and blocked "
+                f"its writes to {home}. The rows of epoch {branch.commit_epoch} were not stored; "
+                "the worker starts again as a new instance."
             ) from error
 
     def commit_branch(self, branch: BranchId) -> FinishOutcome:
@@ -344,7 +345,9 @@ class BranchStore:
             else:
                 break
         else:
-            raise ParticipantUnavailable(f"{home} could not be closed; other processes move it too")
+            raise ParticipantUnavailable(
+                f"cannot fence the directory {home}: other processes are moving it concurrently"
+            )
         sync_directory(self._raised)
         sync_directory(self._prepared)
         self._sweep(incarnation)
@@ -371,7 +374,10 @@ class BranchStore:
                     return
                 place = found[0]
             yield place
-        raise ParticipantUnavailable(f"branch {name} in {self._prepared} does not stay in place")
+        raise ParticipantUnavailable(
+            f"cannot access the prepared transaction {name} in {self._prepared}: other processes "
+            "keep moving it"
+        )
 
     def _mark(self, branch: BranchId) -> None:
         """Record a commit epoch in the marker row, unless the row has a later one."""

@@ -99,18 +99,18 @@ def read_footer(path: Path) -> Footer:
         file.seek(max(0, size_bytes - _TAIL.size))
         tail = file.read()
         if len(tail) != _TAIL.size:
-            raise _damaged(path, "it is too short")
+            raise _damaged(path, "the file is too short")
         length, checksum, magic = _TAIL.unpack(tail)
         if magic != _MAGIC or length > size_bytes - _TAIL.size:
-            raise _damaged(path, "its end is not that of a segment")
+            raise _damaged(path, "it does not end with a valid footer")
         file.seek(size_bytes - _TAIL.size - length)
         encoded = file.read(length)
     if zlib.crc32(encoded) != checksum:
-        raise _damaged(path, "the checksum of its footer is wrong")
+        raise _damaged(path, "the footer checksum does not match")
     footer = msgspec.json.decode(encoded, type=Footer)
     whole_bytes = sum(section.size_bytes for section in footer.sections)
     if whole_bytes + length + _TAIL.size != size_bytes:
-        raise _damaged(path, "its length is wrong")
+        raise _damaged(path, "its length does not match its footer")
     return footer
 
 
@@ -129,15 +129,16 @@ def read_piece(path: Path, piece: Piece) -> bytes:
         file.seek(piece.start_bytes)
         packed = file.read(section.size_bytes)
     if zlib.crc32(packed) != section.checksum:
-        raise _damaged(path, f"the checksum of the rows for {section.directory!r} is wrong")
+        raise _damaged(path, f"the checksum of the rows for {section.directory!r} does not match")
     return packed
 
 
 def _damaged(path: Path, what: str) -> DataAtRisk:
     return DataAtRisk(
-        f"the file {path} holds committed rows and is damaged: {what}. It was synced before it got "
-        "its name, so the disk or the file system changed it. These rows are in no visible file "
-        "yet; restore this file from a backup, or move it away to go on without its rows"
+        f"the file {path} holds committed rows and is damaged: {what}. It was synced to disk "
+        "before it was renamed, so the disk or the file system corrupted it later. Its rows are "
+        "not in any output file yet. Restore the file from a backup, or move it away to continue "
+        "without these rows."
     )
 
 
@@ -189,7 +190,8 @@ class RowFormat(ABC):
             return ""
         if self._partition_by not in row:
             raise SerializationError(
-                f"the row has no {self._partition_by!r}, which names its directory"
+                f"the row has no column {self._partition_by!r}, which partition_by needs to "
+                "choose a directory"
             )
         return directory_name(self._partition_by, row[self._partition_by])
 
@@ -255,7 +257,7 @@ def plain_rows(value: object) -> Sequence[Row]:
     items = items_of(value)
     rows = [item for item in items if not isinstance(item, Delete)]
     if len(rows) < len(items):
-        raise SerializationError("files are only appended to: nothing can be deleted from them")
+        raise SerializationError("the file sink is append-only and does not support Delete")
     return rows
 
 
@@ -272,18 +274,24 @@ def directory_name(column: str, value: object) -> str:
             text = value.isoformat()
         case _:
             raise SerializationError(
-                f"{column}={value!r} cannot name a directory: use text, integers, booleans or dates"
+                f"{column}={value!r} cannot be used as a directory name. Use strings, integers, "
+                "booleans or dates in the partition_by column."
             )
     if value is not None and text in {"", NULL_DIRECTORY}:
-        raise SerializationError(f"{column}={value!r} cannot name a directory")
+        raise SerializationError(
+            f"{column}={value!r} cannot be used as a directory name: the value is empty or "
+            "reserved for null"
+        )
     try:
         name = f"{quote(column, safe='')}={quote(text, safe=' ')}"
     except UnicodeEncodeError as error:
-        raise SerializationError(f"{column}={value!r} cannot name a directory: {error}") from error
+        raise SerializationError(
+            f"{column}={value!r} cannot be used as a directory name: {error}"
+        ) from error
     if len(name) > FILES_DIRECTORY_BYTES_MAX:
         raise SerializationError(
-            f"{column}={value!r} is too long to name a directory: {len(name)} bytes encoded, at "
-            f"most {FILES_DIRECTORY_BYTES_MAX}"
+            f"{column}={value!r} is too long for a directory name: {len(name)} bytes when "
+            f"encoded, and the limit is {FILES_DIRECTORY_BYTES_MAX}"
         )
     return name
 

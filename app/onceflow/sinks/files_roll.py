@@ -358,5 +358,5 @@ def _segments_in(directory: Path) -> set[str]:
 def _branch(name: str) -> BranchId:
     branch = branch_of_segment(name)
     if branch is None:
-        raise DataAtRisk(f"{name!r} names no segment")
+        raise DataAtRisk(f"{name!r} is not a valid name for a buffer file of the file sink")
     return branch

@@ -69,8 +69,9 @@ def checked_name(name: str) -> str:
     """Give the name back if it may name a participant."""
     if _NAME.fullmatch(name) is None:
         raise ConfigError(
-            f"{name!r} cannot name a sink: it becomes a part of transaction identifiers, which are "
-            f"short. Use 1 to 16 lower-case letters, digits and underscores."
+            f"{name!r} is not a valid sink name. Use 1 to 16 lower-case letters, digits and "
+            "underscores, because the name becomes part of transaction ids, whose length is "
+            "limited."
         )
     return name
 
@@ -92,7 +93,8 @@ def gid_of(scope: Scope, branch: BranchId, name: str) -> str:
     gid = f"{scope.gid_prefix}{branch.incarnation}.{branch.commit_epoch}.{name}"
     invariant(
         len(gid.encode()) <= GID_BYTES_MAX and _FORM.fullmatch(gid) is not None,
-        "INV-GID: the name of a branch fits its bound and is read back as it was written",
+        "INV-GID: the id of a prepared transaction must fit the length limit and parse back "
+        "unchanged",
         gid=gid,
     )
     return gid

@@ -188,8 +188,10 @@ class MySQL(Participant):
                 )
                 if held:
                     raise ParticipantUnavailable(
-                        f"the marker row of {incarnation} in MySQL ({self._side.where}) is held by "
-                        f"a prepared branch. Finish that one first; it is tried again."
+                        f"the marker row of worker instance {incarnation} in MySQL "
+                        f"({self._side.where}) is locked by a prepared transaction, which must be "
+                        "committed or rolled back first. The operation will be retried. See "
+                        "app/docs/in-doubt.md."
                     ) from error
                 raise
             # What that incarnation has begun holds locks, and can never be prepared.
@@ -230,9 +232,9 @@ class MySQL(Participant):
             if self._work.remaining_s < 0:
                 self._work.drop()
                 raise ParticipantUnavailable(
-                    f"MySQL ({self._work.where}) took longer than {PREPARE_S_MAX} s for the rows "
-                    f"of an epoch. It is aborted and tried again; commit more often, or look for "
-                    f"what slows the server down."
+                    f"MySQL ({self._work.where}) took longer than {PREPARE_S_MAX} s to write the "
+                    "rows of one transaction. The transaction is aborted and will be retried. "
+                    "Commit more often, or find out what slows the server down."
                 )
             self._work.change(statement)
 
@@ -249,9 +251,9 @@ class MySQL(Participant):
 
     def _superseded(self, branch: BranchId) -> Superseded:
         return Superseded(
-            f"MySQL ({self._work.where}) takes commit epoch {branch.commit_epoch} no more: another "
-            f"worker took this one's partitions over, or its epoch is behind. Nothing was "
-            f"prepared; the worker starts again as a new incarnation."
+            f"MySQL ({self._work.where}) no longer accepts epoch {branch.commit_epoch} from this "
+            "worker: another worker has taken over its partitions, or the epoch is out of date. "
+            "Nothing was prepared; the worker starts again as a new instance."
         )
 
     def _abandon(self, xid: str) -> None:

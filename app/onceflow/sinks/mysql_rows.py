@@ -75,8 +75,8 @@ def literal(column: Column, value: object) -> str:
     text = column.write(column, value)
     if text is None:
         raise SerializationError(
-            f"column {column.name!r} is {column.type_name} and does not take the "
-            f"{type(value).__name__} {str(value)[:40]!r} as it is. Convert it before it is yielded."
+            f"column {column.name!r} has type {column.type_name} and does not accept the "
+            f"{type(value).__name__} {str(value)[:40]!r}. Convert the value before you yield it."
         )
     return text
 
@@ -271,13 +271,14 @@ class RowWriter:
                 length = len(text.encode())
             except UnicodeEncodeError as error:
                 raise SerializationError(
-                    f"a row for table {self._rows.table} has a text that is no Unicode: {error}"
+                    f"a row for table {self._rows.table} contains a string that is not valid "
+                    f"Unicode: {error}"
                 ) from error
             if length > self._row_bytes_max:
                 raise SerializationError(
-                    f"a row for table {self._rows.table} takes {length} bytes, and the server's "
-                    f"max_allowed_packet lets {self._row_bytes_max} pass. Raise it there, or yield "
-                    f"less."
+                    f"a row for table {self._rows.table} is {length} bytes long, but the server's "
+                    f"max_allowed_packet allows only {self._row_bytes_max}. Increase "
+                    "max_allowed_packet, or yield smaller rows."
                 )
             size_bytes += length
         return EncodedRows(len(payload), size_bytes, payload)

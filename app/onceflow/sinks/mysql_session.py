@@ -124,23 +124,24 @@ def parameters_of(dsn: str) -> dict[str, Any]:
     try:
         url = urlsplit(dsn)
         port = url.port or 3306
-        reason = "a part of the password is taken for the host" if has_cut_login(dsn) else ""
+        reason = "part of the password would be parsed as the host" if has_cut_login(dsn) else ""
     except ValueError as error:
         url, port, reason = urlsplit(""), 0, without_quotes(str(error))
     if reason:
         raise ConfigError(
-            f"the dsn of a MySQL sink cannot be read: {reason}. In user and password / @ : ? # % "
-            "and blanks are percent-encoded, as in %2F for /."
+            f"cannot parse the dsn of a MySQL sink: {reason}. Percent-encode spaces and / @ : ? # "
+            "% in the user name and password, for example %2F for /."
         )
     options = dict(parse_qsl(url.query))
     database = unquote(url.path.lstrip("/"))
     unknown = set(options) - set(_OPTIONS)
     is_clear = unknown and "@" not in url.query  # else they may be a part of the password
     if url.scheme not in {"mysql", "mariadb"} or not database or unknown:
+        detail = f" (unknown options: {', '.join(sorted(unknown))})" if is_clear else ""
         raise ConfigError(
-            "the dsn of a MySQL sink is written as mysql://user:password@host:3306/database, with "
-            f"percent-encoded parts, and may end with ? and {', '.join(_OPTIONS)}; of this one "
-            f"{'the options ' + ', '.join(sorted(unknown)) if is_clear else 'that'} cannot be read"
+            f"cannot parse the dsn of a MySQL sink{detail}. Use the form "
+            "mysql://user:password@host:3306/database, with percent-encoded parts. Supported "
+            f"options after '?': {', '.join(_OPTIONS)}. See app/docs/sinks-mysql.md."
         )
     return {
         "host": url.hostname or "localhost",
@@ -158,11 +159,16 @@ def _identity(options: dict[str, str]) -> dict[str, bool]:
     wanted = options.get("ssl_verify_identity")
     if wanted is None:
         return {}
-    if wanted not in {"true", "false"} or "ssl_ca" not in options:
+    if wanted not in {"true", "false"}:
         raise ConfigError(
-            "ssl_verify_identity in the dsn of a MySQL sink is true or false, and goes with "
-            "ssl_ca, whose authority vouches for the name. Nothing was consumed. Write it as in "
-            "?ssl_ca=/etc/ssl/certs/ca-certificates.crt&ssl_verify_identity=true."
+            "ssl_verify_identity in the dsn of a MySQL sink must be true or false. "
+            "No records were processed."
+        )
+    if "ssl_ca" not in options:
+        raise ConfigError(
+            "ssl_verify_identity in the dsn of a MySQL sink requires ssl_ca, the CA certificate "
+            "with which the server's name is verified. No records were processed. Example: "
+            "?ssl_ca=/etc/ssl/certs/ca-certificates.crt&ssl_verify_identity=true"
         )
     return {"ssl_verify_identity": wanted == "true"}
 
@@ -213,8 +219,8 @@ class DbSession(SqlSession[MySQLError]):
                 )
             except RuntimeError as error:
                 raise ConfigError(
-                    f"{self.place} cannot be logged in to: {error}. Use TLS (?ssl_ca=...), or "
-                    f"install PyMySQL's extra: pip install 'pymysql[rsa]'."
+                    f"cannot authenticate to {self.place}: {error}. Use TLS (?ssl_ca=...), or "
+                    "install PyMySQL's extra: pip install 'pymysql[rsa]'."
                 ) from error
             for statement in self._settings:
                 cast("Any", self._connection).query(statement)
@@ -251,7 +257,9 @@ class DbSession(SqlSession[MySQLError]):
             if taken == 1:
                 self._held = lock
             elif self.remaining_s < 0:
-                raise pymysql.OperationalError(0, "a lost connection of this worker does not end")
+                raise pymysql.OperationalError(
+                    0, "a lost connection of this worker is still open on the server"
+                )
             else:
                 self.end_holder(lock)
                 time.sleep(limits.PARTICIPANT_AGAIN_S)

@@ -55,43 +55,44 @@ def check_settings(where: str, version: str, settings: Mapping[str, str]) -> Non
     least = _MARIADB_MIN if is_mariadb else _MYSQL_MIN
     if tuple(map(int, version.split("-", maxsplit=1)[0].split(".")[:2])) < least:
         raise ConfigError(
-            f"MySQL ({where}) is {version}; two-phase sinks need MariaDB 10.5 or MySQL 8.0, since "
-            f"older ones roll a prepared branch back when its connection ends. Nothing was "
-            f"consumed."
+            f"MySQL ({where}) has version {version}, but two-phase commit requires MariaDB 10.5, "
+            "MySQL 8.0 or later. Older servers roll back a prepared transaction when its "
+            "connection closes. No records were processed. Upgrade the server."
         )
     # MariaDB 12 has further words for kinds of read-only.
     if settings["read_only"].upper() not in {"OFF", "0"}:
         raise Unreachable(
-            f"MySQL ({where}) is read-only, a replica perhaps. Name the server that takes writes."
+            f"MySQL ({where}) is read-only and may be a replica. Point the dsn at the primary "
+            "server."
         )
     flush = settings["innodb_flush_log_at_trx_commit"]
     if flush not in {"1", "3"}:
         raise ConfigError(
-            f"MySQL ({where}) may lose a prepared branch in a power failure, because "
+            f"MySQL ({where}) may lose a prepared transaction in a power failure, because "
             f"innodb_flush_log_at_trx_commit is {flush}. Set it to 1 (SET GLOBAL "
-            f"innodb_flush_log_at_trx_commit = 1, and in my.cnf). Nothing was consumed."
+            "innodb_flush_log_at_trx_commit = 1, and in my.cnf). No records were processed."
         )
     if settings["log_bin"].upper() not in {"ON", "1"}:
         return
     if settings.get("binlog_format", "").upper() == "STATEMENT":
         raise ConfigError(
-            f"MySQL ({where}) writes its binary log by statement, which the sink's isolation level "
-            f"does not allow. Set binlog_format to ROW or MIXED. Nothing was consumed."
+            f"MySQL ({where}) uses statement-based binary logging, which is incompatible with the "
+            "sink's isolation level. Set binlog_format to ROW or MIXED. No records were processed."
         )
     # After a crash MySQL rolls back what is prepared and not in its binary log; MariaDB keeps it.
     if not is_mariadb and settings["sync_binlog"] != "1":
         raise ConfigError(
-            f"MySQL ({where}) may lose a prepared branch in a power failure, because it writes a "
-            f"binary log and sync_binlog is {settings['sync_binlog']}. Set it to 1 (SET GLOBAL "
-            f"sync_binlog = 1, and in my.cnf). Nothing was consumed."
+            f"MySQL ({where}) may lose a prepared transaction in a power failure, because the "
+            f"binary log is enabled and sync_binlog is {settings['sync_binlog']}. Set it to 1 "
+            "(SET GLOBAL sync_binlog = 1, and in my.cnf). No records were processed."
         )
 
 
 def _check_branches(session: DbSession) -> None:
     if ("wsrep_on", "ON") in session.execute("SHOW VARIABLES LIKE 'wsrep_on'"):
         raise ConfigError(
-            f"MySQL ({session.where}) is a Galera cluster, which does not support XA transactions. "
-            f"Write to a server of its own."
+            f"MySQL ({session.where}) is a Galera cluster, which does not support XA "
+            "transactions. Use a server that is not part of a Galera cluster."
         )
     trial = f"'of1.trial.{session.execute('SELECT CONNECTION_ID()')[0][0]}'"
     try:
@@ -100,9 +101,9 @@ def _check_branches(session: DbSession) -> None:
             session.execute(f"XA {verb} {trial}")
     except MySQLError as error:
         raise ConfigError(
-            f"MySQL ({session.where}) does not let this user prepare and list branches: "
-            f"{plain(error)}. On MySQL 8 run GRANT XA_RECOVER_ADMIN ON *.* TO the sink's user. "
-            f"Nothing was consumed."
+            f"MySQL ({session.where}) does not allow this user to prepare and list XA "
+            f"transactions: {plain(error)}. On MySQL 8, run GRANT XA_RECOVER_ADMIN ON *.* TO the "
+            "sink's user. No records were processed."
         ) from error
 
 
@@ -119,8 +120,9 @@ def _make_table(session: DbSession, statement: str) -> None:
         if session.is_lost():
             raise
         raise ConfigError(
-            f"MySQL ({session.where}) refuses to make a table: {plain(error)}. Let somebody who "
-            f"may do so run it, and let this user read and write the table: {statement}"
+            f"cannot create a table in MySQL ({session.where}): {plain(error)}. Ask an "
+            "administrator to give this user read and write access to the table after creating it "
+            f"with: {statement}"
         ) from error
 
 
@@ -138,7 +140,8 @@ class TableCheck:
 
     def _wrong(self, what: str) -> ConfigError:
         return ConfigError(
-            f"table {self._table} in MySQL ({self._session.where}) {what} Nothing was consumed."
+            f"table {self._table} in MySQL ({self._session.where}) {what} No records were "
+            "processed."
         )
 
     def columns(self, wanted: Mapping[str, str] | None) -> list[Column]:
@@ -168,8 +171,8 @@ class TableCheck:
                 )
             elif is_required:
                 raise self._wrong(
-                    f"has the column {name!r} of type {_text(type_name)}, which sinks do not "
-                    f"write, and which needs a value. Give it a default, or allow NULL."
+                    f"has a required column {name!r} of type {_text(type_name)}, which the sink "
+                    "cannot write. Give the column a default, or allow NULL."
                 )
         return columns
 
@@ -179,15 +182,15 @@ class TableCheck:
         )
         if not found:
             raise self._wrong(
-                "does not exist, or this user may not see it. Create it, or let the sink do so "
-                "with create_table={column: type, ...}."
+                "does not exist, or this user has no access to it. Create the table, or let the "
+                "sink create it with create_table={column: type, ...}."
             )
         [(table_type, engine)] = found
         if table_type != "BASE TABLE" or engine != "InnoDB":
             raise self._wrong(
-                f"is a {table_type} of the engine {engine}; only ordinary InnoDB tables take part "
-                f"in a two-phase commit. Run ALTER TABLE {qualified(self._table)} ENGINE=InnoDB, "
-                f"or name another table."
+                f"is a {table_type} with the engine {engine}, but only ordinary InnoDB tables "
+                f"support two-phase commit. Run ALTER TABLE {qualified(self._table)} "
+                "ENGINE=InnoDB, or use another table."
             )
 
     def _check_rights(self, columns: Sequence[tuple[Any, ...]]) -> None:
@@ -205,7 +208,8 @@ class TableCheck:
         if missing:
             rights = ", ".join(sorted(missing))
             raise self._wrong(
-                f"is closed to this user. Run GRANT {rights} ON {qualified(self._table)} TO it."
+                f"is not writable by this user. Run GRANT {rights} ON {qualified(self._table)} TO "
+                "the sink's user."
             )
 
     def _check_key(self, names: set[str], numbered: set[str]) -> set[str]:
@@ -215,7 +219,7 @@ class TableCheck:
         absent = sorted(set(self._key) - names)
         if absent:
             raise self._wrong(
-                f"lacks {', '.join(absent)}, which the sink's key names; its columns are "
+                f"lacks {', '.join(absent)}, which the sink's key= refers to. Its columns are "
                 f"{', '.join(sorted(names))}."
             )
         indexes: dict[str, set[str]] = {}
@@ -228,16 +232,15 @@ class TableCheck:
         key, listed = set(self._key), ", ".join(map(identifier, self._key))
         if key not in indexes.values():
             raise self._wrong(
-                f"has no primary key or unique index on exactly ({listed}), so that rows could not "
-                f"be replaced by key. Run ALTER TABLE {qualified(self._table)} ADD PRIMARY KEY "
-                f"({listed})."
+                f"has no primary key or unique index on exactly ({listed}), which upserts "
+                f"require. Run ALTER TABLE {qualified(self._table)} ADD PRIMARY KEY ({listed})."
             )
         for index, columns in indexes.items():
             if columns != key and not columns & numbered:
                 raise self._wrong(
-                    f"has another unique index, {index}. MySQL replaces the row that conflicts in "
-                    f"any of them, which may be one with another key. Drop it, or yield to a table "
-                    f"without."
+                    f"has another unique index, {index}. A MySQL upsert updates the row that "
+                    "conflicts in any unique index, so it could overwrite a row with a different "
+                    "key. Drop the index, or use a table without it."
                 )
         return numbered - key
 
@@ -245,15 +248,15 @@ class TableCheck:
         for name, definition in wanted.items():
             if name not in have:
                 raise self._wrong(
-                    f"exists, but without the column {name!r} of create_table. Add it, or change "
-                    f"create_table."
+                    f"exists, but lacks the column {name!r} that create_table declares. Add the "
+                    "column, or change create_table."
                 )
             word = definition.replace("(", " ").split()[0].lower()
             data_type, type_name = have[name]
             if _SYNONYMS.get(word, word) not in {data_type.lower(), _json_type(data_type)}:
                 raise self._wrong(
-                    f"exists, but its column {name!r} is {_text(type_name)} and not {definition}, "
-                    f"as create_table says. Alter the table, or change create_table."
+                    f"exists, but its column {name!r} is {_text(type_name)}, whereas create_table "
+                    f"declares {definition}. Alter the table, or change create_table."
                 )
 
     def open_markers(self) -> None:
@@ -277,8 +280,8 @@ class TableCheck:
         if not is_writable or self._session.execute(seen) != [("InnoDB",)]:
             raise ConfigError(
                 f"the marker table {self.markers} in MySQL ({self._session.where}) must be an "
-                f"InnoDB table that this user writes. Run GRANT SELECT, INSERT, UPDATE ON "
-                f"{self.markers} TO the sink's user. Nothing was consumed."
+                "InnoDB table that this user can write to. Run GRANT SELECT, INSERT, UPDATE ON "
+                f"{self.markers} TO the sink's user. No records were processed."
             )
 
 

@@ -73,7 +73,8 @@ class OutboxRun:
             self.next_offset > self.offsets[-1] >= self.offsets[0] >= (self.expected or 0)
             and len(self.offsets) == len(self.messages)
             and (self.refusal is None or len(self.messages) == 1),
-            "INV-OUTBOX-1: a run of an outbox begins at the progress and moves it past its end",
+            "INV-OUTBOX-1: a batch of outbox messages must not start before the stored progress, "
+            "and must advance it past its last offset",
             expected=self.expected,
             first=self.offsets[0],
             last=self.offsets[-1],
@@ -260,7 +261,7 @@ def on_refused(given: str) -> OnRefused:
     policies = [each.value for each in OnRefused]
     if given not in policies:
         raise ConfigError(
-            f"on_error={given!r} of an outbox sink is unknown. Nothing was consumed. Use one of "
-            f"{', '.join(policies)}."
+            f"on_error={given!r} is not valid for an outbox sink. No records were processed. Use "
+            f"one of {', '.join(policies)}."
         )
     return OnRefused(given)

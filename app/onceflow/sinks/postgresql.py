@@ -97,8 +97,8 @@ class PostgreSQL(Participant):
             return cast("Self", made)
         if delivery != "two_phase":
             raise ConfigError(
-                f"delivery={delivery!r} of a PostgreSQL sink is unknown. Nothing was consumed. Use "
-                f"'two_phase' (the default) or 'outbox'."
+                f"delivery={delivery!r} is not valid for a PostgreSQL sink. No records were "
+                "processed. Use 'two_phase' (the default) or 'outbox'."
             )
         return super().__new__(cls)
 
@@ -115,8 +115,9 @@ class PostgreSQL(Participant):
     ) -> None:
         if on_error is not None:
             raise ConfigError(
-                f"on_error of a PostgreSQL sink needs delivery='outbox'; with {delivery!r} a row "
-                f"that is refused fails its record, and the agent's on_error decides."
+                "on_error of a PostgreSQL sink requires delivery='outbox'. With "
+                f"delivery={delivery!r}, a rejected row fails the record that produced it, and "
+                "the agent's on_error applies."
             )
         self.name = derived_name("pg", table) if name is None else checked_name(name)
         self.label = self._table = named(table)
@@ -153,9 +154,10 @@ class PostgreSQL(Participant):
             except pg_errors.LockNotAvailable as error:
                 self._session.roll_back()
                 raise ParticipantUnavailable(
-                    f"a lock that branch {gid} needs in PostgreSQL ({session.where}) is held by "
-                    f"another transaction, perhaps a prepared one: {plain(error)}. The epoch is "
-                    f"tried again; see pg_locks and pg_prepared_xacts if this goes on."
+                    f"transaction {gid} in PostgreSQL ({session.where}) needs a lock that is held "
+                    f"by another transaction, possibly a prepared one: {plain(error)}. The "
+                    "transaction will be retried. If this persists, check pg_locks and "
+                    "pg_prepared_xacts."
                 ) from error
             except psycopg.Error as error:
                 # Deferred constraints are checked by PREPARE itself.
@@ -271,9 +273,10 @@ class PostgreSQL(Participant):
         if changed != 1:
             self._session.roll_back()
             raise Superseded(
-                f"PostgreSQL ({self._session.where}) takes branch {self._gid(branch)} no more: "
-                f"another worker took this one's partitions over, or its epoch is behind. Nothing "
-                f"was prepared; the worker starts again as a new incarnation."
+                f"PostgreSQL ({self._session.where}) no longer accepts transaction "
+                f"{self._gid(branch)} from this worker: another worker has taken over its "
+                "partitions, or the epoch is out of date. Nothing was prepared; the worker starts "
+                "again as a new instance."
             )
 
     def _prepare_transaction(self, gid: str) -> None:
@@ -281,8 +284,9 @@ class PostgreSQL(Participant):
         if status != "PREPARE TRANSACTION":
             # If the transaction failed before, PREPARE rolls it back without an error.
             raise ParticipantUnavailable(
-                f"PostgreSQL ({self._session.where}) answered {status!r} when branch {gid} was to "
-                f"be prepared, so that it is not. Nothing is lost; the epoch is tried again."
+                f"PostgreSQL ({self._session.where}) responded to PREPARE TRANSACTION with "
+                f"{status!r}, so transaction {gid} is not prepared. No data is lost; the "
+                "transaction will be retried."
             )
 
     def _refused(

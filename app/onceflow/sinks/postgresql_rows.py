@@ -136,7 +136,7 @@ class RowEncoder:
 
     def _unwritable(self, error: Exception) -> SerializationError:
         return SerializationError(
-            f"a value of a row for table {self._rows.table} cannot be written: {error}"
+            f"a row for table {self._rows.table} contains a value that cannot be written: {error}"
         )
 
     def _takes(self, table: ArrowTable) -> bool:
@@ -208,8 +208,8 @@ class RowEncoder:
             return partial(array_text, element=column.element)
         if convert is None:
             raise SerializationError(
-                f"column {name!r} of table {self._rows.table} is {column.type_name} and takes no "
-                f"{python.__name__}. Convert it before it is yielded."
+                f"column {name!r} of table {self._rows.table} has type {column.type_name} and "
+                f"does not accept {python.__name__} values. Convert the value before you yield it."
             )
         return convert
 

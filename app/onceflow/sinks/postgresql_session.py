@@ -96,7 +96,7 @@ class _Bounded(psycopg.Connection[tuple[Any, ...]]):
                 ready = yield wanted
                 if time.monotonic() > self.deadline:
                     self.pgconn.finish()
-                    raise DeadlinePassed("the server did not answer within the bound")
+                    raise DeadlinePassed("the server did not respond before the timeout")
                 wanted = gen.send(ready)
         except StopIteration as end:
             return end.value
@@ -108,15 +108,15 @@ def parameters_of(dsn: str) -> dict[str, Any]:
         given = conninfo.conninfo_to_dict(dsn)
         host, port = str(given.get("host", "")), str(given.get("port", ""))
         is_cut = has_cut_login(dsn) or "@" in host[1:] or _PORTS.fullmatch(port) is None
-        reason = "a part of the password is taken for the host or port" if is_cut else ""
+        reason = "part of the password would be parsed as the host or port" if is_cut else ""
     except psycopg.ProgrammingError as error:
         given, reason = {}, without_quotes(plain(error))
     if reason:
         raise ConfigError(
-            f"the dsn of a PostgreSQL sink cannot be read: {reason}. Write it as 'host=... "
-            "port=5432 dbname=... user=...', where values with blanks stand in quotes, or as "
-            "'postgresql://user@host/dbname', where / @ : ? # % and blanks of a password are "
-            "percent-encoded."
+            f"cannot parse the dsn of a PostgreSQL sink: {reason}. Use the form 'host=... "
+            "port=5432 dbname=... user=...' and quote values that contain spaces, or the form "
+            "'postgresql://user@host/dbname' and percent-encode spaces and / @ : ? # % in the "
+            "password."
         )
     return given
 

@@ -72,13 +72,13 @@ def _check_version(session: DbSession) -> None:
     )
     if version < _SERVER_VERSION_MIN:
         raise ConfigError(
-            f"PostgreSQL ({session.where}) is of version {version // 10_000}; sinks need 12 or "
-            f"later. Nothing was consumed."
+            f"PostgreSQL ({session.where}) has version {version // 10000}, but the sink requires "
+            "12 or later. No records were processed."
         )
     if in_recovery:
         raise Unreachable(
-            f"PostgreSQL ({session.where}) is a standby and takes no writes. Name all servers in "
-            f"the dsn (host=a,b), so that the one that does is found."
+            f"PostgreSQL ({session.where}) is a standby and does not accept writes. List all "
+            "servers in the dsn (host=a,b), so that the sink can find the primary."
         )
 
 
@@ -88,11 +88,11 @@ def check_slots(session: DbSession, scope: Scope) -> None:
     if slots == 0:
         raise ConfigError(
             f"PostgreSQL ({session.where}) does not allow prepared transactions: "
-            f"max_prepared_transactions is 0, its default. Set it to at least the number of "
-            f"workers times their sinks, better twice (max_prepared_transactions = 64 in "
-            f"postgresql.conf, "
-            f"or ALTER SYSTEM SET max_prepared_transactions = 64), restart the server, and start "
-            f"the worker again. Nothing was consumed."
+            "max_prepared_transactions is 0, its default. Set it to at least the number of "
+            "workers times the number of sinks, preferably twice that (max_prepared_transactions "
+            "= 64 in postgresql.conf, or ALTER SYSTEM SET max_prepared_transactions = 64), "
+            "restart the server, and start the worker again. No records were processed. See "
+            "app/docs/sinks-postgresql.md."
         )
     [(used, ours)] = session.execute(
         "SELECT count(*), count(*) FILTER (WHERE starts_with(gid, %s)) FROM pg_prepared_xacts",
@@ -101,10 +101,11 @@ def check_slots(session: DbSession, scope: Scope) -> None:
     # Our branches are finished by the takeover that follows; others' stay until somebody acts.
     if used >= slots and ours == 0:
         raise ConfigError(
-            f"all {slots} slots for prepared transactions of PostgreSQL ({session.where}) are used "
-            f"by others, so that nothing of this application can be prepared. See who holds them: "
-            f"SELECT gid, prepared, owner, database FROM pg_prepared_xacts; finish what is left "
-            f"over, or raise max_prepared_transactions and restart the server."
+            f"all {slots} slots for prepared transactions in PostgreSQL ({session.where}) are "
+            "used by other applications, so this application cannot prepare a transaction. To "
+            "list them, run: SELECT gid, prepared, owner, database FROM pg_prepared_xacts; then "
+            "commit or roll back the abandoned transactions, or increase "
+            "max_prepared_transactions and restart the server."
         )
 
 
@@ -130,8 +131,8 @@ def _make_table(session: DbSession, statement: str) -> None:
             session.execute(statement)
     except (psycopg.ProgrammingError, psycopg.NotSupportedError) as error:
         raise ConfigError(
-            f"PostgreSQL ({session.where}) refuses to make a table: {plain(error)}. Let somebody "
-            f"who may do so run: {statement}"
+            f"cannot create a table in PostgreSQL ({session.where}): {plain(error)}. Ask an "
+            f"administrator to run: {statement}"
         ) from error
 
 
@@ -160,8 +161,8 @@ class _TableCheck:
 
     def _wrong(self, what: str) -> ConfigError:
         return ConfigError(
-            f"table {self._table} in PostgreSQL ({self._session.where}) {what} "
-            f"Nothing was consumed."
+            f"table {self._table} in PostgreSQL ({self._session.where}) {what} No records were "
+            "processed."
         )
 
     def columns(self, wanted: Mapping[str, str] | None) -> list[Column]:
@@ -213,8 +214,8 @@ class _TableCheck:
         [(oid,)] = self._session.execute("SELECT to_regclass(%s)::oid", [qualified(self._table)])
         if oid is None:
             raise self._wrong(
-                "does not exist, or its schema may not be used. Create it, or let the sink do so "
-                "with create_table={column: type, ...}."
+                "does not exist, or this user has no access to its schema. Create the table, or "
+                "let the sink create it with create_table={column: type, ...}."
             )
         return int(oid)
 
@@ -226,8 +227,8 @@ class _TableCheck:
         )
         if kind not in {"r", "p"}:
             raise self._wrong(
-                "is no ordinary or partitioned table, and a transaction that writes into it cannot "
-                "be prepared or cannot be loaded by COPY. Name a table."
+                "is not an ordinary or partitioned table, so it cannot be written with COPY in a "
+                "prepared transaction. Use an ordinary or partitioned table."
             )
         if persistence == "u":
             raise self._wrong(
@@ -236,8 +237,8 @@ class _TableCheck:
             )
         if is_secured:
             raise self._wrong(
-                "has row-level security for this user, which COPY does not support. Use a user "
-                "with BYPASSRLS, or the table's owner."
+                "has row-level security enabled for this user, which COPY does not support. "
+                "Connect as a user with BYPASSRLS, or as the table's owner."
             )
 
     def _check_rights(self, oid: int, columns: Sequence[tuple[Any, ...]]) -> None:
@@ -255,7 +256,7 @@ class _TableCheck:
             missing.append("UPDATE")
         if missing:
             raise self._wrong(
-                f"may not be written as needed. Run GRANT {', '.join(sorted(missing))} ON "
+                f"is not writable by this user. Run GRANT {', '.join(sorted(missing))} ON "
                 f"{qualified(self._table)} TO the sink's user."
             )
 
@@ -265,9 +266,10 @@ class _TableCheck:
         for name in self._key:
             if name in made:
                 raise self._wrong(
-                    f"makes the values of {name!r} itself (GENERATED ALWAYS AS IDENTITY), so that "
-                    f"it cannot be the sink's key. Run ALTER TABLE {qualified(self._table)} ALTER "
-                    f"COLUMN {identifier(name)} SET GENERATED BY DEFAULT, or use another key."
+                    f"generates the values of {name!r} itself (GENERATED ALWAYS AS IDENTITY), so "
+                    "that column cannot be the sink's key. Run ALTER TABLE "
+                    f"{qualified(self._table)} ALTER COLUMN {identifier(name)} SET GENERATED BY "
+                    "DEFAULT, or use another key."
                 )
         return [column for column in found if column[0] not in made]
 
@@ -277,32 +279,31 @@ class _TableCheck:
         unknown = [name for name in self._key if name not in names]
         if unknown:
             raise self._wrong(
-                f"has no column {unknown[0]!r}, which the sink's key names. Its columns: "
+                f"has no column {unknown[0]!r}, which the sink's key= refers to. Its columns are "
                 f"{sorted(names)}."
             )
         keys = [set(found) for (found,) in self._session.execute(_UNIQUE_KEYS, [oid])]
         if set(self._key) not in keys:
             listed = ", ".join(map(identifier, self._key))
             raise self._wrong(
-                f"has no primary key or unique constraint on exactly ({listed}), so that rows "
-                f"could not be replaced by key. Run ALTER TABLE {qualified(self._table)} ADD "
-                f"PRIMARY KEY ({listed}); an index that is partial, deferrable or over "
-                f"expressions does not do."
+                f"has no primary key or unique constraint on exactly ({listed}), which upserts "
+                f"require. Run ALTER TABLE {qualified(self._table)} ADD PRIMARY KEY ({listed}). A "
+                "partial, deferrable or expression index is not sufficient."
             )
 
     def _check_types(self, have: Mapping[str, str], wanted: Mapping[str, str]) -> None:
         absent = [name for name in wanted if name not in have]
         if absent:
             raise self._wrong(
-                f"exists, but without the columns {absent} of create_table. Add them, or change "
-                f"create_table."
+                f"exists, but lacks columns that create_table declares: {absent}. Add them, or "
+                "change create_table."
             )
         for name, definition in wanted.items():
             # The definition may go on with NOT NULL or DEFAULT; the server knows all spellings.
             if not self._is_type(definition, have[name]):
                 raise self._wrong(
-                    f"exists, but its column {name!r} is {have[name]} and not {definition}, as "
-                    f"create_table says. Alter the table, or change create_table."
+                    f"exists, but its column {name!r} is {have[name]}, whereas create_table "
+                    f"declares {definition}. Alter the table, or change create_table."
                 )
 
     def _is_type(self, definition: str, type_name: str) -> bool:
@@ -336,7 +337,8 @@ def own_table(session: DbSession, schema: str, name: str, definition: str) -> st
     )
     if not may:
         raise ConfigError(
-            f"the table {table} in PostgreSQL ({session.where}) may not be written. Run GRANT "
-            f"SELECT, INSERT, UPDATE ON {table} TO the sink's user. Nothing was consumed."
+            f"the table {table} in PostgreSQL ({session.where}) is not writable by this user. Run "
+            f"GRANT SELECT, INSERT, UPDATE ON {table} TO the sink's user. No records were "
+            "processed."
         )
     return table.replace("%", "%%")

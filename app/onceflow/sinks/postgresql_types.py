@@ -68,7 +68,7 @@ def local_timestamp_text(value: Any) -> str:
         local = datetime.fromisoformat(f"{day} {clock}")
         return f"{local + ahead if sign == '-' else local - ahead}{fraction}"
     except (ValueError, OverflowError) as error:
-        raise SerializationError(f"{text!r} cannot be told in UTC: {error}") from error
+        raise SerializationError(f"{text!r} cannot be converted to UTC: {error}") from error
 
 
 def date_text(value: Any) -> str:
@@ -79,7 +79,7 @@ def date_text(value: Any) -> str:
     if midnight is not None:
         return midnight[1]
     if _LOCAL.fullmatch(text) or _INSTANT.fullmatch(text):
-        raise SerializationError(f"{text!r} has a time, of which a date keeps nothing")
+        raise SerializationError(f"{text!r} includes a time, which a date column would discard")
     return _refusing(text, " 00:00")
 
 
@@ -92,14 +92,14 @@ def time_text(value: Any) -> str:
 def zoned_time_text(value: Any) -> str:
     text = str.__str__(value)
     if _DATED.match(text):
-        raise SerializationError(f"{text!r} has a date, of which a time keeps nothing")
+        raise SerializationError(f"{text!r} includes a date, which a time column would discard")
     return text
 
 
 def clock_text(value: Any) -> str:
     """Return a ``datetime.time`` as text for a column without a zone."""
     if value.tzinfo is not None:
-        raise SerializationError(f"{value} has a zone, of which this column keeps nothing")
+        raise SerializationError(f"{value} has a time zone, which this column would discard")
     return value.isoformat()
 
 
@@ -243,7 +243,8 @@ def _exact_text(number: int, form: struct.Struct) -> str:
     except OverflowError:
         pass
     raise SerializationError(
-        f"{number} would be another number in a column of floats. Use a numeric or bigint column"
+        f"{number} cannot be stored exactly in a floating-point column. Use a numeric or bigint "
+        "column"
     )
 
 
@@ -268,7 +269,7 @@ def written(kind: Kind, value: Any) -> str:
     python = cast("type[object]", type(value))
     convert = str if is_plain(kind, python) else converter(kind, python)
     if convert is None:
-        raise SerializationError(f"{kind} takes no {python.__name__}")
+        raise SerializationError(f"{kind} columns do not accept {python.__name__} values")
     return convert(value)
 
 
@@ -330,5 +331,5 @@ def converter(kind: Kind, python: type) -> Callable[[Any], str] | None:
 def _written_plainly(kind: Kind, value: Any) -> str:
     plain = plain_scalar(value)
     if plain is value:
-        raise SerializationError(f"{kind} takes no {type(value).__name__}")
+        raise SerializationError(f"{kind} columns do not accept {type(value).__name__} values")
     return written(kind, plain)

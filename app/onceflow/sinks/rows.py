@@ -95,16 +95,17 @@ def _item_of(value: object) -> Row | Delete:
     if members is not None:
         return members
     raise SerializationError(
-        f"a {type(value).__name__} cannot become a row of a sink. Yield a dict, a record, a "
-        f"dataclass, onceflow.sinks.Delete, a list of these, or an Arrow table or record batch."
+        f"a sink cannot convert a value of type {type(value).__name__} to a row. Yield a dict, a "
+        "record, a dataclass, onceflow.sinks.Delete, a list of these, or an Arrow table or record "
+        "batch."
     )
 
 
 def not_open(sink: str) -> ConfigError:
     """Return the error of a sink that is used before it is open."""
     return ConfigError(
-        f"the {sink} was used before it was opened. Give it to an agent (sink=[...]), or call "
-        f"open() first."
+        f"the {sink} was used before it was opened. Pass it to an agent (sink=[...]), or call "
+        "open() first."
     )
 
 
@@ -131,8 +132,8 @@ def key_columns(
     unknown = [name for name in columns if create_table is not None and name not in create_table]
     if unknown:
         raise ConfigError(
-            f"the sink of table {table} has {unknown[0]!r} in its key, but not among the columns "
-            f"of create_table. Add it there."
+            f"the key column {unknown[0]!r} of the sink for table {table} is missing from "
+            "create_table. Add it there."
         )
     return columns
 
@@ -141,16 +142,16 @@ def key_values(delete: Delete, key: Sequence[str], table: str) -> tuple[Any, ...
     """Return the values of a deletion's key, in the order of the ``key`` of a table's sink."""
     if not key:
         raise SerializationError(
-            f"Delete needs a sink with a key, and the sink of table {table} has none: it only "
-            "appends. Give it key=[...], or yield no Delete."
+            f"Delete requires a sink with a key, but the sink of table {table} has none and is "
+            "append-only. Set key=[...] on the sink, or do not yield Delete."
         )
     given = delete.key
     if isinstance(given, Mapping):
         by_name = cast("Row", given)
         if set(by_name) != set(key):
             raise SerializationError(
-                f"Delete names the columns {sorted(by_name)}, but the sink's key is {list(key)}. "
-                f"Name exactly the columns of the key."
+                f"Delete specifies the columns {sorted(by_name)}, but the sink's key is "
+                f"{list(key)}. Specify exactly the key columns."
             )
         values = tuple(by_name[name] for name in key)
     elif isinstance(given, tuple | list):
@@ -159,8 +160,8 @@ def key_values(delete: Delete, key: Sequence[str], table: str) -> tuple[Any, ...
         values = (given,)
     if len(values) != len(key) or None in values:
         raise SerializationError(
-            f"Delete({given!r}) does not give a value for each column of the sink's key "
-            f"{list(key)}. Give one value per column, in this order, and no None."
+            f"Delete({given!r}) does not provide a value for each column of the sink's key "
+            f"{list(key)}. Pass one value per column, in this order; None is not allowed."
         )
     return values
 
@@ -180,11 +181,14 @@ class TableRows:
         """Check that the table has these columns."""
         unknown = [name for name in names if name not in self._columns]
         if unknown or not names:
-            what = f"no column {unknown[0]!r}" if unknown else "no row without columns"
+            what = (
+                f"has no writable column {unknown[0]!r}"
+                if unknown
+                else ("does not accept a row without columns")
+            )
             raise SerializationError(
-                f"table {self.table} takes {what}. Columns that rows may have are "
-                f"{list(self._columns)}; yield only these, or alter the table and start the worker "
-                f"again."
+                f"table {self.table} {what}. The writable columns are {list(self._columns)}. "
+                "Yield only these, or alter the table and start the worker again."
             )
 
     def check_values(self, row: Row) -> None:
@@ -218,8 +222,8 @@ def check_floats(value: object, encoded: bytes) -> None:
             _STRICT.encode(value)
         except ValueError as error:
             raise SerializationError(
-                "JSON has only null for a float that is infinite or no number, and there is one in "
-                "the value. Yield None or a text in its place"
+                "the value contains NaN or an infinite float, which JSON would store as null. "
+                "Yield None or a string instead"
             ) from error
 
 

@@ -86,8 +86,8 @@ def _encoded(pieces: list[OutboxPiece]) -> bytes:
         return _ENCODER.encode(_Message(_VERSION, pieces))
     except (OverflowError, TypeError, UnicodeEncodeError) as error:
         raise SerializationError(
-            f"a value of a row cannot travel through the outbox: {error}. Convert it before it is "
-            "yielded."
+            f"a value in a row cannot be serialized for the outbox: {error}. Convert the value "
+            "before you yield it."
         ) from error
 
 
@@ -96,13 +96,14 @@ def decode_message(message: bytes) -> Sequence[OutboxPiece]:
         version = _VERSIONS.decode(message).version
         if version > _VERSION:
             raise LaterVersion(
-                f"A message of an outbox has the version {version}, and up to {_VERSION} are known "
-                "here. It stays in Kafka, and neither it nor what follows it was applied by this "
-                "worker. Run the version of onceflow that wrote it, or a later one."
+                f"An outbox message has format version {version}, but this version of onceflow "
+                f"supports only up to {_VERSION}. The message stays in Kafka; this worker has "
+                "applied neither it nor any later message. Run the version of onceflow that wrote "
+                "it, or a later one."
             )
         return _DECODER.decode(message).pieces
     except msgspec.DecodeError as error:
-        raise SerializationError(f"not a message of an outbox: {error}") from error
+        raise SerializationError(f"not a valid outbox message: {error}") from error
 
 
 def readable(message: bytes) -> bytes:
@@ -199,8 +200,9 @@ class SqlOutbox(OutboxSink):
         if changed != 1:
             self._abandon()
             raise ProgressMoved(
-                f"partition {run.number} of the outbox of {self.name} is not at {run.expected} in "
-                f"{self._place}: another worker applies it. Nothing was applied twice."
+                f"the progress row in {self._place} for partition {run.number} of the outbox of "
+                f"{self.name} is not at the expected offset {run.expected}: another worker is "
+                "applying this partition. No rows were written twice."
             )
 
     def _keep_aside(self, run: OutboxRun, refusal: str) -> None:
@@ -237,13 +239,13 @@ class SqlOutbox(OutboxSink):
 
     def _refused(self, why: object, culprit: int | None) -> RowsRefused:
         return RowsRefused(
-            f"{self._place} refuses a row for table {self._table}: {why}. Nothing of its run was "
-            "applied.",
+            f"{self._place} rejected a row for table {self._table}: {why}. No rows of the same "
+            "batch were written.",
             culprit=culprit,
         )
 
     def _unavailable(self, why: object) -> ParticipantUnavailable:
         return ParticipantUnavailable(
-            f"{self._place} did not do what was asked: {why}. Nothing is lost: rows wait in Kafka, "
-            "and it is tried again."
+            f"an operation on {self._place} failed: {why}. No data is lost: the rows stay in "
+            "Kafka, and the operation will be retried."
         )

@@ -90,15 +90,21 @@ class SqlSession(ABC, Generic[E]):
                 yield
             except meanings.root as error:
                 if meanings.is_refusal(error):
-                    refused = "the connection" if self.is_lost() else f"what table {table} needs"
+                    refused = (
+                        "the connection"
+                        if self.is_lost()
+                        else (f"an operation required for table {table}")
+                    )
                     raise ConfigError(
-                        f"{self.place} refuses {refused}: {meanings.plain(error)}. Nothing was "
-                        f"consumed. Correct the sink's dsn or the name of its table, or let the "
-                        f"server admit the user (in PostgreSQL's pg_hba.conf) and grant the right."
+                        f"{self.place} rejected {refused}: {meanings.plain(error)}. No records "
+                        "were processed. Check the sink's dsn and table name, that the user may "
+                        "connect (pg_hba.conf in PostgreSQL), and that it has the required "
+                        "privileges."
                     ) from error
                 raise Unreachable(
-                    f"{self.place} does not answer: {meanings.plain(error)}. Nothing was consumed. "
-                    f"Check that it runs and takes writes, then start the worker again."
+                    f"{self.place} is unavailable: {meanings.plain(error)}. No records were "
+                    "processed. Check that the server is running and accepts writes, then start "
+                    "the worker again."
                 ) from error
             unfit.pop_all()
 
@@ -140,8 +146,9 @@ class SqlSession(ABC, Generic[E]):
         if self.is_lost():
             self.drop()
         return ParticipantUnavailable(
-            f"{self.place} did not do what was asked: {self._meanings.plain(error)}. Nothing is "
-            f"lost: it is tried again, and the partitions that need it wait."
+            f"an operation on {self.place} failed: {self._meanings.plain(error)}. No data is "
+            "lost: the operation will be retried, and the partitions that write to this sink wait "
+            "until it succeeds."
         )
 
     def find_refused(
@@ -173,8 +180,9 @@ class SqlSession(ABC, Generic[E]):
         """Return the error for refused yields of an epoch, given by their numbers."""
         first, *further = [
             RowsRefused(
-                f"{self.place} refuses a row for table {table}: {self._meanings.plain(error)}. "
-                f"Nothing of the epoch was prepared; the record that yielded it is to blame.",
+                f"{self.place} rejected a row for table {table}: {self._meanings.plain(error)}. "
+                "No rows of this transaction were prepared, and the record that yielded the row "
+                "counts as failed.",
                 culprit=place,
                 is_lasting=self._meanings.is_lasting(error),
             )

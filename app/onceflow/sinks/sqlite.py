@@ -113,17 +113,16 @@ class SqliteRows:
                 plain = _plain(value)
             except SerializationError as error:
                 raise SerializationError(
-                    f"column {name!r} of table {self._rows.table} {error} Convert it before it is "
-                    f"yielded."
+                    f"column {name!r} of table {self._rows.table} {error} Convert the value "
+                    "before you yield it."
                 ) from error
             affinity = self._affinities[name]
             as_kept = plain if affinity is None or plain is None else _kept(affinity, plain, value)
             if as_kept is None and plain is not None:
                 better = "INTEGER" if type(plain) is int else "TEXT"
                 raise SerializationError(
-                    f"column {name!r} of table {self._rows.table} holds numbers, as SQLite "
-                    f"understands its type, and would change {plain!r}. Declare the column as "
-                    f"{better}."
+                    f"column {name!r} of table {self._rows.table} has numeric affinity, so SQLite "
+                    f"would alter the value {plain!r}. Declare the column as {better}."
                 )
             kept.append(as_kept)
         return tuple(kept)
@@ -178,14 +177,14 @@ def _plain(value: Any) -> Any:
     if kind is int:
         if -_INTEGER_MAX - 1 <= value <= _INTEGER_MAX:
             return value
-        raise SerializationError(f"takes no integer beyond 64 bits ({value}).")
+        raise SerializationError(f"does not accept integers larger than 64 bits ({value}).")
     if kind is float:
         if math.isnan(value):
-            raise SerializationError("takes no NaN: SQLite would store NULL.")
+            raise SerializationError("does not accept NaN, which SQLite would store as NULL.")
         return value
     convert = next((each for base, each in _CONVERSIONS if isinstance(value, base)), None)
     if convert is None:
-        raise SerializationError(f"takes no {kind.__name__}.")
+        raise SerializationError(f"does not accept {kind.__name__} values.")
     return convert(value)
 
 
@@ -196,13 +195,15 @@ def _json(value: object) -> str:
     try:
         return exact_json(value, _JSON(value))
     except (TypeError, ValueError, SerializationError) as error:
-        raise SerializationError(f"takes a list or mapping as JSON only: {error}.") from error
+        raise SerializationError(
+            f"accepts a list or dict only if it can be serialized as JSON: {error}."
+        ) from error
 
 
 def _span(value: timedelta) -> float:
     seconds = value.total_seconds()
     if timedelta(seconds=seconds) != value:
-        raise SerializationError(f"takes no time span as long and exact as {value}.")
+        raise SerializationError(f"cannot store the timedelta {value} without losing precision.")
     return seconds
 
 
@@ -297,7 +298,7 @@ class SQLite(SqlOutbox):
             name=name,
             on_error=on_error,
         )
-        self.where = f"{path} on {socket.gethostname()}, which workers of other hosts cannot see"
+        self.where = f"{path} on {socket.gethostname()} (not accessible to workers on other hosts)"
         self._path = Path(path)
         self.system = f"SQLite {self._path.name}"
         self._connection: sqlite3.Connection | None = None
@@ -313,17 +314,18 @@ class SQLite(SqlOutbox):
         self.close()
         if sqlite3.sqlite_version_info < _VERSION_MIN:
             raise ConfigError(
-                f"SQLite {sqlite3.sqlite_version} is too old for the sink of table {self._table}: "
-                "3.24 or later is needed. Nothing was consumed."
+                f"SQLite {sqlite3.sqlite_version} is too old for the sink of table {self._table}, "
+                "which requires 3.24 or later. No records were processed."
             )
         try:
             columns = self._insist_on_opening()
         except sqlite3.Error as error:
             self.close()
             raise Unreachable(
-                f"the SQLite file {self._path} cannot be used: {error}. Nothing was consumed. See "
-                "that its directory exists and may be written by this user, that the disk is not "
-                "full, and that nobody keeps the file locked; then start the worker again."
+                f"the SQLite file {self._path} cannot be used: {error}. No records were "
+                "processed. Check that its directory exists and is writable by this user, that "
+                "the disk is not full, and that no other process has locked the file. Then start "
+                "the worker again."
             ) from error
         self._scope = scope.scope
         self._rows = SqliteRows(self._table, columns, self._key)
@@ -379,7 +381,8 @@ class SQLite(SqlOutbox):
         ).fetchall()
         if not found:
             raise self._wrong(
-                "does not exist. Create it, or let the sink do so with create_table={column: type}."
+                "does not exist. Create the table, or let the sink create it with "
+                "create_table={column: type}."
             )
         # SQLite chooses the integer of a primary key itself if it is left out.
         columns = [
@@ -395,8 +398,8 @@ class SQLite(SqlOutbox):
             wanted = kind.split()[0].upper() if kind.split() else ""
             if name not in have or wanted != (have[name].upper().split() or [""])[0]:
                 raise self._wrong(
-                    f"exists, but its column {name!r} is {have.get(name, 'missing')!r} and not "
-                    f"{kind!r}, as create_table says. Alter the table, or change create_table."
+                    f"exists, but its column {name!r} is {have.get(name, 'missing')!r}, whereas "
+                    f"create_table declares {kind!r}. Alter the table, or change create_table."
                 )
         self._check_key(connection, {name: pk for name, *_, pk in found})
         every = OutboxPiece(tuple(have), is_delete=False, rows=[])
@@ -417,13 +420,12 @@ class SQLite(SqlOutbox):
         if self._key and set(self._key) not in keys:
             listed = ", ".join(map(identifier, self._key))
             raise self._wrong(
-                f"has no primary key or unique index on exactly ({listed}), so that rows could not "
-                f"be replaced by key. Run CREATE UNIQUE INDEX ... ON {identifier(self._table)} "
-                f"({listed})."
+                f"has no primary key or unique index on exactly ({listed}), which upserts "
+                f"require. Run CREATE UNIQUE INDEX ... ON {identifier(self._table)} ({listed})."
             )
 
     def _wrong(self, what: str) -> ConfigError:
-        return ConfigError(f"table {self._table} in {self._path} {what} Nothing was consumed.")
+        return ConfigError(f"table {self._table} in {self._path} {what} No records were processed.")
 
     def _connected(self) -> sqlite3.Connection:
         if self._connection is None:

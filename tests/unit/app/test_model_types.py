@@ -170,7 +170,7 @@ def test_a_class_that_nothing_can_read_is_refused_at_the_start():
         pass
 
     app = onceflow.App("shop")
-    with pytest.raises(ConfigError, match="cannot be read as Own, which is in "):
+    with pytest.raises(ConfigError, match="cannot be deserialized as Own, which is used in "):
         app.topic("orders", value_type=list[Own]).codecs  # noqa: B018 - made at the first use
 
 

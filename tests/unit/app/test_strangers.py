@@ -188,7 +188,7 @@ def test_mysql_checks_the_name_of_the_server_where_that_is_wanted(authorities):
 
 @pytest.mark.parametrize("options", ["ssl_verify_identity=true", "ssl_ca=x&ssl_verify_identity=1"])
 def test_a_name_is_checked_by_an_authority_or_refused(options):
-    with pytest.raises(ConfigError, match="goes with ssl_ca"):
+    with pytest.raises(ConfigError, match=r"requires ssl_ca|must be true or false"):
         mysql_session.parameters_of(f"mysql://shop@db/shop?{options}")
 
 

@@ -43,7 +43,7 @@ def test_the_zone_counts_for_moments_that_name_none():
 
 def test_a_small_number_counts_if_its_unit_is_given():
     assert event_ms(17, "s", UTC) == 17_000
-    with pytest.raises(ValueError, match="does not tell its unit"):
+    with pytest.raises(ValueError, match="cannot infer the unit"):
         event_ms(17, None, UTC)
 
 

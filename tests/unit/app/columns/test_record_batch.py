@@ -122,7 +122,7 @@ def test_keys_decode_as_text_numbers_or_objects():
 
 @pytest.mark.parametrize("keys", [pa.string(), pa.int64()])
 def test_key_that_does_not_decode_names_its_record(keys):
-    with pytest.raises(ColumnDecodeError, match="key not decoded") as caught:
+    with pytest.raises(ColumnDecodeError, match="cannot decode key") as caught:
         batch_of([b"", b""], [b"1", b"\xff"]).to_arrow(keys=keys)
     assert caught.value.offset == 101
 

@@ -165,7 +165,7 @@ def test_one_field_may_have_two_roles():
         ({"k": "a", "v": None, "ts": 0}, "got `null`"),
         ({"k": "a", "v": 2**63, "ts": 0}, "64 bits"),
         ({"k": "a", "v": 1, "ts": 1.5}, "got `float`"),
-        ({"k": "a", "v": 1, "ts": 2**60}, "out of bounds"),
+        ({"k": "a", "v": 1, "ts": 2**60}, "out of range"),
         ({"k": "a", "v": 1, "ts": -(2**64)}, "64 bits"),
         (b'{"k":"a","v":1e999,"ts":0}', "out of range"),
         (b'{"k":"a","v":NaN,"ts":0}', "malformed"),
@@ -184,7 +184,7 @@ def test_bad_record_is_named_and_its_batch_takes_no_effect(value, reason, neighb
 
 def test_record_without_a_key_is_named_when_records_are_grouped_by_it():
     fold = WindowedFold(spec_of(("count",), key=None, value=None))
-    with pytest.raises(ColumnDecodeError, match="offset 1: key"):
+    with pytest.raises(ColumnDecodeError, match="offset 1: cannot decode key"):
         fold.update(0, batch_of([event("a", 0)] * 2, [b"", None]), Store().fetch)
 
 
@@ -290,7 +290,7 @@ def test_order_of_store_keys_is_the_order_of_time():
 def test_rows_of_other_aggregates_are_not_misread():
     store = Store()
     store.epoch(WindowedFold(spec_of(("sum",))), batch_of([event("a", 1)]))
-    with pytest.raises(TaskCorrupted, match="other aggregates"):
+    with pytest.raises(TaskCorrupted, match="different aggregates"):
         store.epoch(WindowedFold(spec_of(("sum", "min"))), batch_of([event("a", 1)]))
 
 

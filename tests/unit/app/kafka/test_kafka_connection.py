@@ -22,7 +22,7 @@ def test_the_last_trouble_explains_a_silence():
     connection(refused)
     error = connection.silence("describe topics", 2.0)
     assert type(error) is Unreachable
-    assert "describe topics: no answer within 2 s" in str(error)
+    assert "describe topics: no response within 2 s" in str(error)
     assert "Connection refused" in str(error)
     assert "advertised" in str(error)
     assert (heard, connection.count, connection.refusal("x")) == ([refused], 1, None)
@@ -103,10 +103,10 @@ async def test_a_refusal_does_not_explain_the_silence_of_a_later_call(clients):
     with pytest.raises(ConfigError, match="sasl"):
         await admin.ask("first", clients.refused, 5.0)
     assert clients.made == 1
-    with pytest.raises(Unreachable, match="later: no answer"):
+    with pytest.raises(Unreachable, match="later: no response"):
         await admin.ask("later", clients.silent, 0.0)
     clients.errors.append(K(K._AUTHENTICATION, "SASL authentication error"))
-    with pytest.raises(Unreachable, match="told late: no answer"):
+    with pytest.raises(Unreachable, match="told late: no response"):
         await admin.ask("told late", clients.silent, 0.0)
     assert clients.made == 5, "who was refused is not asked again"
     admin.close()

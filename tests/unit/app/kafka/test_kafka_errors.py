@@ -115,14 +115,17 @@ def test_an_error_becomes_the_reaction_it_needs(code, flags, kind):
 def test_the_message_says_what_happened_and_what_it_means():
     text = str(classify(K(K._AUTO_OFFSET_RESET, "fetch failed"), "consume t[0] at 7"))
     assert text.startswith("consume t[0] at 7: _AUTO_OFFSET_RESET: fetch failed: ")
-    assert "not reset silently" in text
+    assert "not reset the offset silently" in text
 
 
 @pytest.mark.parametrize(
     ("code", "remedy"),
     [
         (K.INCONSISTENT_GROUP_PROTOCOL, "Stop all old workers, and start again"),
-        (K.INVALID_REPLICATION_FACTOR, "set topic_replication_factor to their number"),
+        (
+            K.INVALID_REPLICATION_FACTOR,
+            "set topic_replication_factor to at most the number of brokers",
+        ),
     ],
 )
 def test_what_is_wrong_with_no_topic_is_named_with_its_remedy(code, remedy):

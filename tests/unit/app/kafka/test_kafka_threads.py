@@ -42,7 +42,7 @@ async def test_what_a_call_raises_reaches_the_waiter(thread):
 
 async def test_a_call_that_does_not_come_back_is_unknown_and_so_is_all_that_follows(thread):
     release = threading.Event()
-    with pytest.raises(OutcomeUnknown, match=r"time: Event.wait \(allowed: 0.1 s\)") as stuck:
+    with pytest.raises(OutcomeUnknown, match=r"timed out: Event.wait \(timeout: 0.1 s\)") as stuck:
         await thread.run(release.wait, timeout_s=0.1)
     assert stuck.value.exit_code == 3
     with pytest.raises(OutcomeUnknown, match=r"Event\.wait"):

@@ -54,7 +54,7 @@ def test_an_ended_transaction_has_no_partitions(kind):
 
 
 def test_a_newer_version_is_named():
-    with pytest.raises(ConfigError, match="newer version"):
+    with pytest.raises(ConfigError, match="Upgrade onceflow"):
         noted(b"\0\x02" + SHORT[2:])
 
 

@@ -162,8 +162,8 @@ def test_a_time_without_a_zone_is_utc():
 @pytest.mark.parametrize(
     ("kind", "value", "why"),
     [
-        ("double", 2**60 + 1, "more digits than a float of 64 bits"),
-        ("float", 2**24 + 1, "more digits than a float of 32 bits"),
+        ("double", 2**60 + 1, "exactly as a 64-bit float"),
+        ("float", 2**24 + 1, "exactly as a 32-bit float"),
         (logical("fixed", "duration", name="F", size=12), timedelta(-1), "is negative"),
         (logical("bytes", "decimal", precision=4, scale=2), Decimal("1.505"), "[Ss]cale"),
     ],

@@ -92,7 +92,7 @@ def test_the_fields_of_a_class_come_back_as_they_were():
 
 def test_bytes_have_no_form_where_the_schema_does_not_say_so():
     ours = Ours("JSON", json.dumps({"properties": {"scan": {"type": "string"}}}))
-    with pytest.raises(ValueError, match=r'give its field "connect\.type": "bytes"'):
+    with pytest.raises(ValueError, match=r'add "connect\.type": "bytes"'):
         ours.write(Page(b"\xff"))
 
 

@@ -58,7 +58,9 @@ WRITE = SCHEMAS.writer(Wish("numbers", "value", PROTOBUF, None, None, lambda _: 
 )
 def test_a_number_without_room_is_refused_and_no_other(wrap):
     for number in (1e300, -1e300, 10**50):
-        with pytest.raises(ValueError, match=r"(one|some|named): .* is too large for a float"):
+        with pytest.raises(
+            ValueError, match=r"(one|some|named): .* is too large for a 32-bit float"
+        ):
             WRITE(wrap(number))
     for number in (1.5, -3.4028234e38, math.inf, 7):
         read = SCHEMAS.read(WRITE(wrap(number) | {"wide": 1e300}))
@@ -68,16 +70,16 @@ def test_a_number_without_room_is_refused_and_no_other(wrap):
 @pytest.mark.parametrize(
     ("value", "reason"),
     [
-        ({"card": "4111", "iban": "DE89"}, "card and iban exclude each other"),
-        ({"inner": [{"cash": {}, "iban": ""}]}, "inner: iban and cash exclude each other"),
-        ({"wide": 2**60 + 1}, "more digits than a double"),
-        ({"is_new": 5}, "neither true nor false"),
-        ({"notes": "abc"}, "'abc' is no list"),
-        ({"notes": {"a": 1}}, "is no list"),
-        ({"document": {"ids": [2**60 + 1]}}, "more digits than a double"),
+        ({"card": "4111", "iban": "DE89"}, "card and iban are mutually exclusive"),
+        ({"inner": [{"cash": {}, "iban": ""}]}, "inner: iban and cash are mutually exclusive"),
+        ({"wide": 2**60 + 1}, "exactly as a double"),
+        ({"is_new": 5}, "is not a boolean"),
+        ({"notes": "abc"}, "'abc' is not a list"),
+        ({"notes": {"a": 1}}, "is not a list"),
+        ({"document": {"ids": [2**60 + 1]}}, "exactly as a double"),
         ({"price": Decimal("1.005")}, "more than 2 decimal places"),
         ({"price": Decimal("1E+9000000")}, "digits"),
-        ({"price": 1.5}, "is no decimal"),
+        ({"price": 1.5}, "is not a finite decimal"),
     ],
 )
 def test_what_would_come_back_as_another_value_is_refused(value, reason):
@@ -102,9 +104,9 @@ def test_fields_that_the_schema_lacks_are_refused_at_any_depth():
     for message, lost in (
         (newer(b=[{"x": 1, "y": "a"}]), r"b\.y"),
         (newer(c={1: newer(b=[{"y": "a"}]).b[0]}), r"c\.y"),
-        (other(b=[{"x": "1"}]), r"b\.x \(it has another type\)"),
+        (other(b=[{"x": "1"}]), r"b\.x \(different type\)"),
     ):
-        with pytest.raises(ValueError, match=f"lacks its fields {lost}"):
+        with pytest.raises(ValueError, match=f"lacks these fields of the message: {lost}"):
             write(message)
 
 
@@ -142,7 +144,7 @@ def test_a_message_is_found_by_its_name_as_apicurios_serializers_write_it():
     schema = ProtobufSchema("message A { A a = 1; } message Order { string id = 1; }", {})
     assert schema.read(b"\x07\x0a\x05Order" + b"\x0a\x017", 0) == {"id": "7"}
     assert schema.read(b"\x03\x0a\x01A", 0) == {"a": None}
-    with pytest.raises(ValueError, match="deep in the schema"):
+    with pytest.raises(ValueError, match="invalid nesting depth"):
         schema.read(b"\x07\x0a\x05Other" + b"\x0a\x017", 0)
 
 

@@ -79,7 +79,7 @@ def test_a_folder_without_certificates_is_told(tmp_path):
     "password", ["hunter2/x", "12/hunter2", "x@y/hunter2", "a,hunter2", "#hunter2"]
 )
 def test_a_login_that_would_be_misread_is_refused_and_not_quoted(password):
-    with pytest.raises(ConfigError, match="percent-encoded") as refused:
+    with pytest.raises(ConfigError, match="percent-encode") as refused:
         Registry(f"https://me:{password}@127.0.0.1:1")
     assert "hunter2" not in str(refused.value)
     assert refused.value.__context__ is None

@@ -148,7 +148,7 @@ def test_a_row_that_is_changed_after_it_was_yielded_is_written_as_it_was(tmp_pat
 @pytest.mark.parametrize(
     ("value", "says"),
     [
-        (row(other=1), "'other', which the Parquet schema has not"),
+        (row(other=1), "not in the Parquet schema and would be lost: 'other'"),
         (row(n=None), "'n' has no value"),
         ({"day": "mon"}, "'n' has no value"),
         (row(n="1"), "does not fit"),
@@ -161,7 +161,7 @@ def test_a_row_that_is_changed_after_it_was_yielded_is_written_as_it_was(tmp_pat
         (row(n=True), "does not fit"),
         (row(day=None), "'day' has no value"),
         ([row(), row(n=None)], "'n' has no value"),
-        (pa.table({"n": [1]}), "the columns are n, and"),
+        (pa.table({"n": [1]}), "the columns are n, but"),
         (pa.table({"day": ["a"], "n": ["b"], "x": [1.0], "at": [AT]}), "'n' does not fit"),
         (
             pa.table({"day": ["a"], "n": [2**62], "x": [1.0], "at": pa.nulls(1)}),
@@ -198,7 +198,7 @@ def test_nothing_inside_a_value_is_missing_where_the_schema_wants_it(
     table = pa.table({"c": pa.array([bad, *good, bad], loose)})
     sink = Files(tmp_path / "refusing", format="parquet", schema=schema)
     for value in (table, table.slice(1), {"c": bad}):
-        with pytest.raises(SerializationError, match=rf"None inside its value, at {path}, and"):
+        with pytest.raises(SerializationError, match=rf"contains None at {path}, which"):
             sink.encode(value)
     found = written(tmp_path, [table.slice(1, len(good))], schema=schema, partition_by=None)
     assert found["out"].to_arrow()["c"].cast(table["c"].type).to_pylist() == good
@@ -242,7 +242,7 @@ def test_seconds_that_a_file_has_not_are_refused(tmp_path):
 def test_no_part_of_a_value_is_left_out(tmp_path, arrow_type, value):
     sink = Files(tmp_path, format="parquet", schema=pa.schema([("c", arrow_type)]))
     for given in ({"c": value}, pa.table({"c": [value]})):
-        with pytest.raises(SerializationError, match="would lose a part"):
+        with pytest.raises(SerializationError, match="would lose data"):
             sink.encode(given)
 
 
@@ -258,7 +258,7 @@ def test_times_at_midnight_become_dates(tmp_path):
     ("arrow_type", "says"),
     [
         (pa.month_day_nano_interval(), "cannot be written as Parquet"),
-        (pa.list_(pa.dictionary(pa.int8(), pa.string())), "dictionary inside its values"),
+        (pa.list_(pa.dictionary(pa.int8(), pa.string())), "nested dictionary type"),
     ],
 )
 def test_a_schema_that_files_cannot_keep_is_refused_when_the_sink_is_made(
@@ -279,9 +279,9 @@ def test_a_schema_is_given_as_classes_mappings_or_arrow(tmp_path):
     )
     assert schema_of(Total) == expected == schema_of({"user": str, "total": int | None})
     assert schema_of(expected) is expected
-    with pytest.raises(ConfigError, match="describes no columns"):
+    with pytest.raises(ConfigError, match="is not a valid schema"):
         schema_of("user")
-    with pytest.raises(ConfigError, match="no column of the schema"):
+    with pytest.raises(ConfigError, match="not a column of the schema"):
         ParquetRows(expected, "day")
     found = written(tmp_path, [Total("a", 1)], schema=Total, partition_by=None)
     assert found["out"].rows() == [("a", 1)]
@@ -293,5 +293,8 @@ def test_equal_schemas_have_equal_checksums():
 
 
 def test_packed_rows_that_cannot_be_read_are_data_at_risk(tmp_path):
-    with (tmp_path / "out").open("wb") as file, pytest.raises(DataAtRisk, match="cannot be read"):
+    with (
+        (tmp_path / "out").open("wb") as file,
+        pytest.raises(DataAtRisk, match="cannot read committed rows"),
+    ):
         write_parquet([b"no stream"], file)

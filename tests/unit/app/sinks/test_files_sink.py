@@ -99,7 +99,7 @@ def test_a_committed_epoch_is_not_prepared_again(opened):
     put(sink, 2, {"n": 1})
     sink.commit(branch(W, 2))
     for late in (1, 2):
-        with pytest.raises(Superseded, match="is committed there"):
+        with pytest.raises(Superseded, match="is already committed there"):
             put(sink, late, {"n": 1})
     assert sink.branches() == []
 
@@ -136,7 +136,7 @@ def test_a_raised_incarnation_prepares_nothing_more_and_its_branches_stay(opened
     taker.raise_marker(W)
     taker.raise_marker(W)
     assert taker.marker_row(W) == MarkerRow(0, Standing.RAISED)
-    with pytest.raises(Superseded, match="judged dead"):
+    with pytest.raises(Superseded, match="was fenced"):
         put(ours, 2, {"n": 2})
     assert taker.branches() == [branch(W, 1)]
     assert taker.commit(branch(W, 1)) is FinishOutcome.DONE
@@ -247,15 +247,15 @@ def test_no_file_is_named_so_that_readers_skip_it(opened, tmp_path):
 @pytest.mark.parametrize(
     ("value", "says"),
     [
-        ({"n": 1}, "has no 'day'"),
-        ({"day": 1.5}, "cannot name a directory"),
-        ({"day": ""}, "cannot name a directory"),
+        ({"n": 1}, "has no column 'day'"),
+        ({"day": 1.5}, "cannot be used as a directory name"),
+        ({"day": ""}, "cannot be used as a directory name"),
         ({"day": "x" * 300}, "too long"),
         ({"day": 1, "n": object()}, "written as JSON"),
-        ({"day": 1, "n": None, "x": [{"y": float("nan")}]}, "no number"),
-        ({"day": "\ud800"}, "cannot name a directory"),
-        (Delete(1), "only appended"),
-        (3, "cannot become a row"),
+        ({"day": 1, "n": None, "x": [{"y": float("nan")}]}, "NaN"),
+        ({"day": "\ud800"}, "cannot be used as a directory name"),
+        (Delete(1), "append-only"),
+        (3, "cannot convert .* to a row"),
     ],
 )
 def test_a_value_that_cannot_be_written_is_refused_at_once(tmp_path, value, says):
@@ -395,11 +395,13 @@ def test_a_local_directory_is_bound_to_its_host(tmp_path, monkeypatch):
     ours = files_branches.settle(tmp_path, Location.LOCAL, "here")
     assert ours == SinkDirectory(ours.identity, Location.LOCAL, "here")
     assert files_branches.settle(tmp_path, Location.LOCAL, "here") == ours
-    with pytest.raises(ConfigError, match="belongs to the host here; this is there"):
+    with pytest.raises(
+        ConfigError, match="belongs to the host here, but this worker runs on there"
+    ):
         files_branches.settle(tmp_path, Location.LOCAL, "there")
     shared = files_branches.settle(tmp_path, Location.SHARED, "there")
     assert shared.identity == ours.identity
-    with pytest.raises(ConfigError, match="was used as a shared one"):
+    with pytest.raises(ConfigError, match='previously used with location="shared"'):
         files_branches.settle(tmp_path, Location.LOCAL, "here")
     assert files_branches.host_identity()
     monkeypatch.setattr(files_branches, "_MACHINE_ID", tmp_path / "absent")
@@ -416,7 +418,7 @@ def test_two_workers_know_that_they_see_the_same_directory(opened, tmp_path):
 
 def test_a_directory_that_cannot_be_written_is_said_at_once(tmp_path):
     (tmp_path / "out").write_text("a file")
-    with pytest.raises(ConfigError, match="cannot be used by a files sink"):
+    with pytest.raises(ConfigError, match="file sink cannot use the directory"):
         Files(tmp_path / "out").open(SCOPE)
 
 

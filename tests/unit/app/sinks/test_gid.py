@@ -89,7 +89,7 @@ def test_a_derived_name_is_the_same_everywhere_and_differs_by_identity():
 
 @pytest.mark.parametrize("name", ["", "Totals", "a" * 17, "a.b", "a-b", "ä"])
 def test_a_name_that_does_not_fit_is_a_configuration_error(name: str):
-    with pytest.raises(ConfigError, match="cannot name a sink"):
+    with pytest.raises(ConfigError, match="not a valid sink name"):
         checked_name(name)
 
 

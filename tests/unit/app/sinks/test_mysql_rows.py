@@ -108,12 +108,12 @@ def test_a_value_becomes_its_literal(kind, decimals, value, text):
     ],
 )
 def test_a_value_that_would_be_changed_is_refused(kind, decimals, value):
-    with pytest.raises(SerializationError, match="does not take"):
+    with pytest.raises(SerializationError, match="does not accept"):
         literal(column(kind, decimals), value)
 
 
 def test_a_float_that_json_lacks_is_refused():
-    with pytest.raises(SerializationError, match="column 'c': JSON has only null for a float"):
+    with pytest.raises(SerializationError, match=r"column 'c': .*JSON would store as null"):
         literal(column("json"), {"a": [1, float("nan")]})
     assert literal(column("json"), {"a": None}) == "'{\"a\":null}'"
 
@@ -159,7 +159,7 @@ def test_a_sink_without_a_key_only_inserts():
     assert statements(writer(key=()), {"k": 1, "b": "x"}) == [
         "INSERT INTO `d`.`t` (`k`, `b`) VALUES (1,'x')"
     ]
-    with pytest.raises(SerializationError, match="needs a sink with a key"):
+    with pytest.raises(SerializationError, match="requires a sink with a key"):
         writer(key=()).encode(Delete(1))
 
 
@@ -182,15 +182,15 @@ def test_long_statements_are_cut_between_rows():
 @pytest.mark.parametrize(
     ("value", "says"),
     [
-        ({"k": 1, "z": 1}, "takes no column 'z'"),
+        ({"k": 1, "z": 1}, "has no writable column 'z'"),
         ({}, "without columns"),
         ({"a": 1}, "no value in column 'k'"),
         ({"k": None}, "part of the sink's key"),
         ({"k": 1, "b": "x" * 1_000}, "max_allowed_packet"),
-        ({"k": 1, "b": "\ud800"}, "no Unicode"),
-        (Delete(None), "no None"),
-        (Delete("x"), "does not take"),
-        (object(), "cannot become a row"),
+        ({"k": 1, "b": "\ud800"}, "not valid Unicode"),
+        (Delete(None), "None is not allowed"),
+        (Delete("x"), "does not accept"),
+        (object(), "cannot convert .* to a row"),
     ],
 )
 def test_a_row_that_does_not_fit_the_table_is_refused(value, says):
@@ -228,7 +228,7 @@ def test_another_dsn_is_refused_without_telling_the_password(dsn):
 
 def test_arguments_of_a_sink_are_checked():
     dsn = "mysql://host/d"
-    with pytest.raises(ConfigError, match="not among the columns"):
+    with pytest.raises(ConfigError, match="missing from create_table"):
         MySQL(dsn, table="t", key=["k"], create_table={"a": "int"})
     with pytest.raises(ConfigError, match="before it was opened"):
         MySQL(dsn, table="t").encode({"k": 1})

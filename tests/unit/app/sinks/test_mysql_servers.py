@@ -41,7 +41,7 @@ def test_a_setting_that_a_later_version_has_no_more_is_not_asked_for():
 @pytest.mark.parametrize(
     ("version", "settings", "error", "says"),
     [
-        ("10.4.34-MariaDB", {}, ConfigError, "need MariaDB 10.5"),
+        ("10.4.34-MariaDB", {}, ConfigError, "requires MariaDB 10.5"),
         ("5.7.44-log", {}, ConfigError, "MySQL 8.0"),
         (MYSQL_8, {"read_only": "ON"}, Unreachable, "read-only"),
         (MARIADB_12, {"read_only": "NO_LOCK"}, Unreachable, "read-only"),

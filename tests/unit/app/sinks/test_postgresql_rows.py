@@ -144,5 +144,5 @@ def test_the_size_grows_with_the_texts():
 
 @pytest.mark.parametrize("value", [{"id": 1.5}, {"id": "1"}, {"id": 1, "word": b"x"}])
 def test_a_type_that_would_change_the_value_is_refused(value):
-    with pytest.raises(SerializationError, match="Convert it"):
+    with pytest.raises(SerializationError, match="Convert the value"):
         encoder().encode(value)

@@ -51,7 +51,7 @@ def test_what_tells_its_fields_is_a_row(value, expected):
 
 @pytest.mark.parametrize("value", ["text", 5, None, object(), Slotted, [["nested"]]])
 def test_anything_else_is_refused(value):
-    with pytest.raises(SerializationError, match="cannot become a row"):
+    with pytest.raises(SerializationError, match=r"cannot convert .* to a row"):
         items_of(value)
 
 

@@ -117,17 +117,17 @@ def test_values_are_stored_as_documented(path, value, stored):
     [
         ({"k": "x", "a": 2**63}, "'a'.*64 bits"),
         ({"k": "x", "a": float("nan")}, "NaN"),
-        ({"k": "x", "a": object()}, "takes no object"),
+        ({"k": "x", "a": object()}, "does not accept object"),
         ({"k": "x", "b": [object()]}, "JSON"),
-        ({"k": "x", "b": {"n": [float("inf")]}}, "'b'.*JSON has only null"),
-        ({"k": "x", "c": 1}, "no column 'c'"),
+        ({"k": "x", "b": {"n": [float("inf")]}}, "'b'.*JSON would store as null"),
+        ({"k": "x", "c": 1}, "no writable column 'c'"),
         ({}, "without columns"),
         ({"a": 1}, "no value in column 'k'"),
         ({"k": None}, "no value in column 'k'"),
-        (Delete(None), "no None"),
-        ({"k": "\ud800"}, "cannot travel"),
-        (7, "cannot become a row"),
-        (pa.table([["x"], ["y"]], names=["k", "k"]), "a name twice"),
+        (Delete(None), "None is not allowed"),
+        ({"k": "\ud800"}, "cannot be serialized for the outbox"),
+        (7, "cannot convert .* to a row"),
+        (pa.table([["x"], ["y"]], names=["k", "k"]), "a duplicate name"),
     ],
     ids=repr,
 )
@@ -164,7 +164,7 @@ def test_a_sink_without_a_key_appends_and_deletes_nothing(path):
     applied = Applied(path, table="t", create_table={"id": "INTEGER PRIMARY KEY", "v": "TEXT"})
     applied.apply({"v": "a"}, {"v": "a"})
     assert applied.rows() == [(1, "a"), (2, "a")]
-    with pytest.raises(SerializationError, match="only appends"):
+    with pytest.raises(SerializationError, match="append-only"):
         applied.sink.encode(Delete(1))
     applied.sink.close()
 
@@ -197,7 +197,7 @@ def test_constraints_foreign_keys_and_triggers_refuse_rows_and_name_them(path):
     [
         ({"table": "none"}, "does not exist"),
         ({"key": ["a"]}, "no primary key or unique index on exactly"),
-        ({"key": ["k"], "create_table": {"k": "BLOB"}}, "'k' is 'TEXT' and not 'BLOB'"),
+        ({"key": ["k"], "create_table": {"k": "BLOB"}}, "'k' is 'TEXT', whereas .* 'BLOB'"),
         ({"create_table": {"new": "TEXT"}}, "'missing'"),
         ({"table": "view"}, "cannot be written"),
     ],
@@ -226,7 +226,7 @@ def test_a_unique_index_serves_as_a_key(path):
 def test_a_sink_that_is_not_open_or_not_meant_is_refused(path):
     with pytest.raises(ConfigError, match="before it was opened"):
         SQLite(path, table="t").encode({"a": 1})
-    with pytest.raises(ConfigError, match="not among the columns"):
+    with pytest.raises(ConfigError, match="missing from create_table"):
         SQLite(path, table="t", key=["k"], create_table={"a": "TEXT"})
     with pytest.raises(Unreachable, match="cannot be used"):
         SQLite(path / "none" / "x.db", table="t").open(SCOPE)

@@ -91,10 +91,10 @@ async def test_offsets_that_are_never_answered_end_the_worker_with_3_within_thei
         monkeypatch.setattr(transaction_jobs, "SEND_OFFSETS_S_MAX", 0.5)
         monkeypatch.setattr(MemoryTransactions, "send_offsets", lambda *_: answered.wait(600))
         await driver.feed_many("words", [("k", "a")])
-        with pytest.raises(WorkerFailed, match="Whether it took effect is not known") as failed:
+        with pytest.raises(WorkerFailed, match="unknown whether the call took effect") as failed:
             await driver.settle()
         assert failed.value.exit_code == 3
         assert isinstance(failed.value.__cause__, OutcomeUnknown)
-        assert "send_offsets (allowed: 0.5 s)" in str(failed.value)
+        assert "send_offsets (timeout: 0.5 s)" in str(failed.value)
         assert driver.outputs("copies") == []
         answered.set()

@@ -152,7 +152,7 @@ async def test_rows_of_a_later_version_end_the_worker_and_stay_where_they_are(
     monkeypatch.undo()
     sink = new_sink(path)
     monkeypatch.setattr(sink, "encode", lambda _: encoded)
-    with pytest.raises(WorkerFailed, match="has the version 2") as failed:
+    with pytest.raises(WorkerFailed, match="has format version 2") as failed:
         await drive(new_app(sink), tmp_path, "b")
     assert failed.value.exit_code == 1
     assert rows(path) == rows(path, "SELECT number FROM onceflow_refused") == []
@@ -237,7 +237,7 @@ async def run_against(tmp_path, path, statement):
     ("statement", "why"),
     [
         ("UPDATE onceflow_progress SET next_offset = 9", "Kafka lost records"),
-        ("UPDATE onceflow_progress SET topic_id = 'other'", "made again"),
+        ("UPDATE onceflow_progress SET topic_id = 'other'", "recreated"),
     ],
 )
 async def test_a_target_that_does_not_fit_the_log_ends_the_worker(tmp_path, path, statement, why):
@@ -269,7 +269,7 @@ async def test_a_target_that_was_set_back_gets_its_rows_again(tmp_path, path):
 
 
 async def test_rows_that_were_made_for_another_target_end_the_worker(tmp_path, path):
-    with pytest.raises(WorkerFailed, match="for another target") as failed:
+    with pytest.raises(WorkerFailed, match="for a different target") as failed:
         await drive(new_app(new_sink(path)), tmp_path, foreign=b"of another host")
     assert failed.value.exit_code == 4
 
@@ -303,7 +303,7 @@ async def test_a_topic_that_is_made_again_ends_the_worker(tmp_path, path, monkey
     def delete():
         monkeypatch.setattr(runtime_of(app).clients.admin, "topics", topics)
 
-    with pytest.raises(WorkerFailed, match="was deleted while the worker runs") as failed:
+    with pytest.raises(WorkerFailed, match="was deleted while the worker was running") as failed:
         await drive(app, tmp_path, meanwhile=delete)
     assert failed.value.exit_code == 4
 
@@ -312,7 +312,7 @@ async def test_a_topic_that_is_made_again_ends_the_worker(tmp_path, path, monkey
 def test_a_topic_from_which_kafka_may_delete_is_refused(setting):
     safe = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
     outbox_sinks.check_config("o", safe)
-    with pytest.raises(ConfigError, match="before they are applied"):
+    with pytest.raises(ConfigError, match="before they reach the sink"):
         outbox_sinks.check_config("o", {**safe, setting: "1"})
 
 
@@ -344,7 +344,7 @@ async def test_an_agent_with_outbox_sinks_must_yield(path):
         async for _ in stream:
             pass
 
-    with pytest.raises(ConfigError, match="yields nothing"):
+    with pytest.raises(ConfigError, match="does not yield any"):
         await silent._start_one()
 
 
@@ -355,6 +355,6 @@ async def test_a_sink_added_while_the_worker_runs_ends_it(tmp_path, path):
         [agent] = [a for a in app.agents.values() if a.outbox_sinks]
         agent.add_sink(SQLite(path, table="t", name="late"))
 
-    with pytest.raises(WorkerFailed, match="added while the worker runs") as failed:
+    with pytest.raises(WorkerFailed, match="added while the worker was running") as failed:
         await drive(app, tmp_path, "a", meanwhile=add)
     assert failed.value.exit_code == 2

@@ -151,7 +151,7 @@ async def test_envelopes_are_read_kept_and_passed_on(tmp_path, message, model):
 
 
 DEEP = "[" * 100_000 + "]" * 100_000
-ZERO_BYTE = "no JSON: serializers of a schema registry write so. Give source a codec"
+ZERO_BYTE = "as the Schema Registry wire format does. Set value_serializer= on source"
 
 
 async def error_of(tmp_path, text, **types):
@@ -178,15 +178,15 @@ async def error_of(tmp_path, text, **types):
     [
         (
             json.dumps(DEBEZIUM),
-            "Row needs the fields id, name, and the record has only schema, pay",
+            "lacks required fields of Row: id, name (its fields: schema, pay",
         ),
-        ('[{"id":1,"name":"a"}]', "Row is read from a JSON object"),
-        ('{"id":1,"name":"a","self":"https://a"}', "a field 'self', which no faust.Record takes"),
+        ('[{"id":1,"name":"a"}]', "Row expects a JSON object"),
+        ('{"id":1,"name":"a","self":"https://a"}', "a field 'self', which faust.Record does not"),
         ("\0\0\0\0\7" + '{"id":1,"name":"a"}', ZERO_BYTE),
         ("\0\0\0\0\7\2\6Zoe", ZERO_BYTE),
-        (None, "it deletes its key, and source takes none. Give the topic allow_empty=True"),
-        (DEEP, "ValueDecodeError: its lists or mappings are nested too deep"),
-        ("[" * 900 + "]" * 900, "Row is read from a JSON object, and the value is [[[[["),
+        (None, "source does not accept tombstones. Declare the topic with allow_empty=True"),
+        (DEEP, "ValueDecodeError: the JSON arrays or objects are nested too deeply"),
+        ("[" * 900 + "]" * 900, "Row expects a JSON object, but the value is [[[[["),
     ],
     ids=range(8),
 )
@@ -197,12 +197,12 @@ async def test_a_message_that_is_none_of_the_class_is_told_apart(tmp_path, text,
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ('{"id":17}', "is of type int, and the topic has no serializer that takes it"),
+        ('{"id":17}', "is of type int, and the topic has no serializer for that type"),
         (
             '{"id":"17","__faust":{"ns":"elsewhere.Order"}}',
-            "'elsewhere.Order' in its field __faust, and no",
+            "__faust field names the class 'elsewhere.Order', which this application does not",
         ),
-        (DEEP, "ValueDecodeError: its lists or mappings are nested too deep"),
+        (DEEP, "ValueDecodeError: the JSON arrays or objects are nested too deeply"),
         (r'{"id":["\ud83c"]}', r"KeyError: '\ud83c'"),
     ],
     ids=range(4),

@@ -299,11 +299,11 @@ def reading(topic, on_error=None, **options):
 
 
 UNTIMED = {
-    "no field": ({"n": 1}, "'at' is no field of it; it has n"),
-    "null": ({"at": None}, "None is no time"),
+    "no field": ({"n": 1}, "has no field 'at'; its fields: n"),
+    "null": ({"at": None}, "None is not a valid time"),
     "no time": ({"at": "noon"}, "'noon'"),
-    "no object": ([1], "'at' is no field of it"),
-    "a count": ({"at": 17}, "17 does not tell its unit"),
+    "no object": ([1], "has no field 'at'"),
+    "a count": ({"at": 17}, "cannot infer the unit of the timestamp 17"),
     "before 1970": ({"at": "1969-12-31T23:00:00Z"}, "before 1970"),
     "no JSON": (b'{"at": ', "end of data|EOF|Expecting|truncated"),
 }
@@ -480,8 +480,8 @@ WRONG = {
     "two units": ({"time": "at"}, {"time": "at", "time_unit": "ms"}, "declared twice"),
     "a unit": ({"time": "at", "time_unit": "min"}, {}, "use one of s, ms, us, ns"),
     "a zone": ({"time": "at", "time_zone": "Mars/Base"}, {}, "Europe/Berlin"),
-    "no place": ({"time": 7}, {}, "names no field"),
-    "a hole": ({"time": "a..b"}, {}, "names no field"),
+    "no place": ({"time": 7}, {}, "expected a field name"),
+    "a hole": ({"time": "a..b"}, {}, "expected a field name"),
     "a coroutine": ({"time": ignored}, {}, "async def"),
     "a field": ({"time": "att", "value_type": Plain}, {}, "Name one of n, at"),
     "a unit alone": ({"time_unit": "ms"}, {}, "time="),

@@ -91,13 +91,13 @@ async def test_what_is_late_for_some_windows_counts_in_the_others(tmp_path):
 @pytest.mark.parametrize(
     ("windows", "output", "why"),
     [
-        (onceflow.Windows(60, grace=-1), None, "a time from 0 on"),
-        (onceflow.Windows(60, grace=1, expires=1), None, "in place of expires"),
-        (onceflow.Windows(60, grace=1, timestamp="ts"), None, "by the timestamps of records"),
-        (onceflow.Windows(60, late="late"), None, "with grace="),
-        (onceflow.Windows(60), onceflow.Output("t", emit="final"), "with grace="),
+        (onceflow.Windows(60, grace=-1), None, "grace must not be negative"),
+        (onceflow.Windows(60, grace=1, expires=1), None, "cannot be combined with expires"),
+        (onceflow.Windows(60, grace=1, timestamp="ts"), None, "cannot be combined with timestamp"),
+        (onceflow.Windows(60, late="late"), None, "Set grace="),
+        (onceflow.Windows(60), onceflow.Output("t", emit="final"), "Set grace="),
         (onceflow.Windows(60), onceflow.Output("t", emit="often"), "'changes' or 'final'"),
-        (onceflow.Windows(60), ["one", "two"], "receive the same"),
+        (onceflow.Windows(60), ["one", "two"], "the same emit= mode"),
     ],
 )
 def test_what_an_aggregate_cannot_do_is_refused(windows, output, why):

@@ -117,13 +117,16 @@ async def test_sessions_and_windows_do_not_read_each_other(tmp_path):
         await clicked(first, 1000.0)
     second = TopologyDriver(make_app(onceflow.Windows(60, grace=0)), tmp_path)
     second._log = first._log
-    with pytest.raises(WorkerFailed, match="stored rows of another kind"):
+    with pytest.raises(WorkerFailed, match="incompatible stored state"):
         await second.__aenter__()
 
 
 @pytest.mark.parametrize(
     ("options", "why"),
-    [({"gap": -1}, "before their last record"), ({"gap": 5, "grace": -1}, "a time from 0 on")],
+    [
+        ({"gap": -1}, "before their last record"),
+        ({"gap": 5, "grace": -1}, "grace must not be negative"),
+    ],
 )
 def test_negative_lengths_are_refused(options, why):
     with pytest.raises(ConfigError, match=why):
@@ -147,7 +150,7 @@ async def test_a_record_with_which_a_sum_has_no_room_is_given_up(windows, large,
         await driver.feed("clicks", {"n": 1}, key="ann", timestamp=2000.0)
         await driver.settle()
         [letter] = driver.outputs("site-dead-letter")
-        assert b"does not fit 64 bits" in dict(letter.headers)["onceflow-error"]
+        assert b"does not fit in 64 bits" in dict(letter.headers)["onceflow-error"]
         assert dict(letter.headers)["onceflow-offset"] == b"3"
         assert b"follow" in dict(letter.headers)["onceflow-readers"]
         assert [int(each.value) for each in driver.outputs("beside")] == [*range(6)]
@@ -165,7 +168,7 @@ async def test_a_topic_with_another_number_of_partitions_is_refused(tmp_path):
 
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("views", {"n": 1}, key="ann", partition=0)
-        with pytest.raises(WorkerFailed, match="has 1 partitions, and the topic views has 2"):
+        with pytest.raises(WorkerFailed, match="has 1 partitions, but the topic views has 2"):
             await driver.settle()
 
 
@@ -179,7 +182,7 @@ async def test_sessions_of_other_aggregates_are_refused(tmp_path, aggregates):
     app.agent(app.topic("clicks"), name="wait")(wait)
     second = TopologyDriver(app, tmp_path)
     second._log = first._log
-    with pytest.raises(WorkerFailed, match="a session of count,sum would be taken for others"):
+    with pytest.raises(WorkerFailed, match="session of count,sum would be read as different"):
         await second.__aenter__()
 
 

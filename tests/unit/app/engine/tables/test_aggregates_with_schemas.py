@@ -79,4 +79,4 @@ async def test_a_record_that_does_not_fit_is_named(tmp_path):
         ]
         assert [each.value for each in driver.outputs("totals")] == [b'{"sum":2}']
     assert "Expected `int | float`, got `str` - at `$.cents`" in errors[0]
-    assert "there is none (a tombstone)" in errors[1]
+    assert "the value is null (a tombstone)" in errors[1]
