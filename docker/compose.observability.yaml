@@ -1,8 +1,9 @@
-# Prometheus with our rules and alerts, and Grafana with our dashboards, beside compose.yaml:
+# Adds Prometheus (with onceflow's rules and alerts) and Grafana (with its dashboards) to
+# compose.yaml:
 #
 #   docker compose --file docker/compose.yaml --file docker/compose.observability.yaml up --build
 #
-# Grafana is at http://localhost:3000, Prometheus at http://localhost:9090, on this host alone.
+# Grafana is at http://localhost:3000 and Prometheus at http://localhost:9090, on loopback only.
 name: onceflow
 
 services:
@@ -41,7 +42,7 @@ services:
     cpus: 0.5
     ports: ["127.0.0.1:3000:3000"]
     environment:
-      # Everybody who reaches it may look, nobody may change anything: there is no user at all.
+      # Anonymous read-only access; no user accounts exist.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
       GF_AUTH_BASIC_ENABLED: "false"

@@ -1,9 +1,10 @@
-# The main job on a cluster of its own: three Kafka brokers, a replicated group of three, two workers,
-# and a producer that publishes a year of flights.
+# The demo on its own cluster: three Kafka brokers, three coordinator nodes, two workers, and a
+# producer that publishes a year of flights.
 #
 #   docker compose --file docker/compose.yaml up --build
 #
-# Passwords and TLS: none, because nothing is published to the host. See README.md beside this file.
+# There is no authentication or TLS, because no port is published to the host. See README.md in this
+# directory.
 name: onceflow
 
 x-kafka: &kafka
@@ -13,7 +14,7 @@ x-kafka: &kafka
   mem_limit: 1g
   cpus: 1.0
   healthcheck:
-    # The port opens when the broker serves. Kafka's own tools would start a Java each time.
+    # The port opens when the broker is ready. Kafka's own tools would start a JVM for every check.
     test: [CMD, bash, -c, "exec 3<>/dev/tcp/localhost/9092"]
     interval: 5s
     timeout: 5s
@@ -31,8 +32,8 @@ x-kafka-environment: &kafka-environment
   KAFKA_LISTENER_SECURITY_PROTOCOL_MAP: PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT
   KAFKA_INTER_BROKER_LISTENER_NAME: PLAINTEXT
   KAFKA_LOG_DIRS: /var/lib/kafka/data
-  # Exactly-once is as durable as these: one broker may be lost, and nothing is acknowledged that
-  # only one has.
+  # Exactly-once depends on these durability settings: one broker may fail, and no write is
+  # acknowledged until two brokers have it.
   KAFKA_DEFAULT_REPLICATION_FACTOR: "3"
   KAFKA_MIN_INSYNC_REPLICAS: "2"
   KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR: "3"
@@ -42,7 +43,7 @@ x-kafka-environment: &kafka-environment
   KAFKA_SHARE_COORDINATOR_STATE_TOPIC_MIN_ISR: "2"
   KAFKA_NUM_PARTITIONS: "4"
   KAFKA_AUTO_CREATE_TOPICS_ENABLE: "false"
-  # The flights are of 2013; Kafka would delete them by their age.
+  # The flights have timestamps from 2013, so time-based retention would delete them.
   KAFKA_LOG_RETENTION_MS: "-1"
   KAFKA_LOG_CLEANER_DEDUPE_BUFFER_SIZE: "33554432"
 
@@ -63,7 +64,7 @@ x-member: &member
 x-worker: &worker
   <<: *onceflow
   command: [worker, "onceflow.demo.app:app"]
-  # Above twice record_bound_s, which is what draining may take.
+  # Longer than twice record_bound_s, the maximum time for draining.
   stop_grace_period: 40s
   mem_limit: 1g
   cpus: 1.0
@@ -79,7 +80,7 @@ x-worker-environment: &worker-environment
   ONCEFLOW_DEMO_BROKER: onceflow://kafka-1:9092,kafka-2:9092,kafka-3:9092
   ONCEFLOW_DEMO_SINKS: /var/lib/onceflow-shared
   ONCEFLOW_COORDINATOR: meta-1:7401,meta-2:7401,meta-3:7401
-  # Only containers of this network reach it.
+  # Reachable only from containers on this network.
   ONCEFLOW_HTTP: 0.0.0.0:9464
   ONCEFLOW_HTTP_EXPOSURE: allow
 
@@ -108,7 +109,7 @@ services:
 
   meta-1:
     <<: *member
-    # Once for all services with this image.
+    # Built once for all services that use this image.
     build: { context: .., dockerfile: docker/Dockerfile, target: demo }
     command:
       - meta
@@ -151,7 +152,7 @@ services:
     <<: *worker
     environment:
       <<: *worker-environment
-      # A static member: its restart moves no partitions.
+      # Static membership: restarting the worker causes no rebalance.
       ONCEFLOW_WORKER_ID: worker-1
     volumes: ["worker-1:/var/lib/onceflow", "shared:/var/lib/onceflow-shared"]
   worker-2:
@@ -166,7 +167,7 @@ services:
     command: [demo, publish, --rate=200]
     environment:
       ONCEFLOW_BROKER: kafka-1:9092,kafka-2:9092,kafka-3:9092
-    # It ends when the year is over.
+    # The producer exits after it has sent the whole year.
     restart: on-failure
     healthcheck: { disable: true }
     mem_limit: 512m

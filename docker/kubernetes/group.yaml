@@ -1,9 +1,10 @@
-# The replicated group that two-phase sinks need: three members, of which one may be lost.
+# The coordinator cluster for two-phase-commit sinks: three coordinator nodes, of which one may fail.
 #
 #   kubectl apply --filename group.yaml
 #
-# Kubernetes 1.29 or later. Never delete the volume of a member that is to go on: it would forget its
-# votes. See consensus/docs/operating.md for replacing a member, and for TLS between members.
+# Requires Kubernetes 1.29 or later. Never delete the volume of a coordinator node that is still a
+# member: it would lose its votes. See consensus/docs/operating.md for replacing a coordinator node,
+# and for TLS between them.
 apiVersion: v1
 kind: Service
 metadata:
@@ -11,7 +12,7 @@ metadata:
   labels: &labels { app.kubernetes.io/name: meta }
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # members have to find each other before they are ready
+  publishNotReadyAddresses: true # coordinator nodes have to find each other before they are ready
   selector: *labels
   ports: [{ name: peers, port: 7400 }, { name: clients, port: 7401 }, { name: http, port: 9464 }]
 ---
@@ -23,7 +24,7 @@ metadata:
 spec:
   serviceName: meta
   replicas: 3
-  ordinals: { start: 1 } # members are numbered from 1
+  ordinals: { start: 1 } # coordinator nodes are numbered from 1
   podManagementPolicy: Parallel
   selector: { matchLabels: *labels }
   template:

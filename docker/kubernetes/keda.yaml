@@ -1,9 +1,8 @@
-# More workers while records wait, with KEDA (https://keda.sh) and Prometheus. Remove `replicas` from the
-# StatefulSet of workers.yaml.
+# Scales the workers by time lag, with KEDA (https://keda.sh) and Prometheus. Remove `replicas` from
+# the StatefulSet in workers.yaml.
 #
-# KEDA's own trigger for Kafka counts offsets. The end of each transaction takes one, so an application
-# that has nothing left to do keeps a lag of 1 per partition. The age of the oldest waiting record is 0
-# then.
+# KEDA's Kafka trigger counts offsets. Each transaction marker occupies an offset, so a fully
+# caught-up application still shows a lag of 1 per partition, whereas its time lag is 0.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:
@@ -15,7 +14,8 @@ spec:
   advanced:
     horizontalPodAutoscalerConfig:
       behavior:
-        # Each change moves partitions and their tables: few at a time, and none back soon.
+        # Each scaling step moves partitions and their state, so scale in small steps and scale down
+        # slowly.
         scaleUp: { policies: [{ type: Pods, value: 2, periodSeconds: 60 }] }
         scaleDown: { stabilizationWindowSeconds: 600, policies: [{ type: Pods, value: 1, periodSeconds: 300 }] }
   triggers:
@@ -24,4 +24,4 @@ spec:
       metadata:
         serverAddress: http://prometheus:9090
         query: max(onceflow_time_lag_seconds{topic="orders"})
-        threshold: "30" # seconds that a record may wait
+        threshold: "30" # acceptable time lag in seconds

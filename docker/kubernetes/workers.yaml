@@ -2,14 +2,14 @@
 #
 #   kubectl apply --filename workers.yaml
 #
-# Needed besides: brokers at kafka:9092, and an image with the application (app/docs/containers.md).
+# Requires brokers at kafka:9092 and an image with the application (app/docs/containers.md).
 apiVersion: v1
 kind: Service
 metadata:
   name: shop-workers
   labels: &labels { app.kubernetes.io/name: shop }
 spec:
-  # It names the pods. Only probes and Prometheus send requests to workers.
+  # Gives the pods their DNS names. Only probes and Prometheus send requests to workers.
   clusterIP: None
   publishNotReadyAddresses: true
   selector: *labels
@@ -30,7 +30,8 @@ spec:
       labels: *labels
       annotations: { prometheus.io/scrape: "true", prometheus.io/port: "9464" }
     spec:
-      # Longer than twice record_bound_s, which draining may take. SIGTERM drains: no preStop is needed.
+      # Longer than twice record_bound_s, the maximum time for draining. SIGTERM drains the worker,
+      # so no preStop hook is needed.
       terminationGracePeriodSeconds: 45
       enableServiceLinks: false
       automountServiceAccountToken: false
@@ -38,7 +39,7 @@ spec:
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
-        fsGroup: 10001 # new volumes belong to root; with this the worker may write to them
+        fsGroup: 10001 # new volumes belong to root; this lets the worker write to them
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
       topologySpreadConstraints:
@@ -52,20 +53,20 @@ spec:
           args: [worker, "shop:app"]
           env:
             - { name: ONCEFLOW_BROKER, value: "kafka:9092" }
-            # The pod keeps its name, so a restart within session_timeout_ms moves no partitions.
+            # The pod keeps its name, so a restart within session_timeout_ms causes no rebalance.
             - name: ONCEFLOW_WORKER_ID
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - { name: ONCEFLOW_HTTP, value: "0.0.0.0:9464" }
-            # A NetworkPolicy has to keep others out; without one use TLS and a token.
+            # Restrict access with a NetworkPolicy, or else use TLS and a token.
             - { name: ONCEFLOW_HTTP_EXPOSURE, value: allow }
-            # With a two-phase sink (PostgreSQL, MySQL, files), and the group of group.yaml:
+            # For two-phase-commit sinks (PostgreSQL, MySQL, files), with the cluster in group.yaml:
             # - { name: ONCEFLOW_COORDINATOR, value: "meta-1.meta:7401,meta-2.meta:7401,meta-3.meta:7401" }
           ports: [{ name: http, containerPort: 9464 }]
           startupProbe:
             httpGet: { path: /health/live, port: http }
             periodSeconds: 2
             failureThreshold: 60
-          # Does not ask Kafka: restarting a worker does not mend a broker.
+          # Does not depend on Kafka, because restarting a worker does not fix a broker.
           livenessProbe:
             httpGet: { path: /health/live, port: http }
             periodSeconds: 10

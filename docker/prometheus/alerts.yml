@@ -1,21 +1,23 @@
-# Alerts: symptoms first. Each names its section of app/docs/alerts.md, and says why its threshold
-# and its patience are what they are.
+# Alerting rules for onceflow. Each alert links to its runbook in app/docs/alerts.md, and its
+# comment explains the threshold and the duration.
 #
-# severity: critical wakes somebody up: data is at risk, or nothing moves. warning is for the day.
+# Severity: critical should page someone, because data is at risk or processing has stopped. warning
+# can wait for working hours.
 groups:
   - name: onceflow-correctness
     rules:
-      # Any is a bug of onceflow. The worker ends within moments, so that a scrape may miss the
-      # count; the log line invariant_violated is the surer sign, and OnceflowWorkerRestarts a third.
+      # Any violation is a bug in onceflow. The worker exits within moments, so a scrape may miss
+      # the count. The log event invariant_violated is more reliable, and OnceflowWorkerRestarts may
+      # fire too.
       - alert: OnceflowInvariantViolation
         expr: increase(onceflow_invariant_violations_total[1h]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: an invariant of onceflow is broken; it stopped"
+          summary: "{{ $labels.instance }}: the worker stopped after an invariant violation (a bug in onceflow)"
           runbook_url: app/docs/alerts.md#onceflowinvariantviolation
 
-      # Kafka and a sink contradict each other. The group keeps it on record, so that this fires
-      # also when the worker, which ends with exit code 4, was gone before a scrape.
+      # Kafka and a sink contradict each other. The coordinator logs this, so the alert also fires
+      # if the worker exited (with exit code 4) before it was scraped.
       - alert: OnceflowHeuristicOutcome
         expr: >-
           increase(onceflow_heuristic_outcomes_total[1h]) > 0
@@ -23,21 +25,21 @@ groups:
           or delta(cluster:onceflow_meta_contradicted_decisions:max[1h]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}{{ $labels.cluster }}: a sink ended rows against what Kafka decided"
+          summary: "{{ $labels.instance }}{{ $labels.cluster }}: a sink and Kafka disagree about the outcome of a transaction"
           runbook_url: app/docs/alerts.md#onceflowheuristicoutcome
 
-      # A healthy epoch is prepared for milliseconds; ten seconds are a sink that does not answer.
-      # Two minutes spare a restart of a database.
+      # A transaction normally stays prepared for milliseconds; ten seconds means that a sink is not
+      # responding. The two minutes allow for a database restart.
       - alert: OnceflowTransactionsInDoubt
         expr: onceflow_branch_oldest_age_seconds > 10
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: rows are prepared in a sink and not finished"
+          summary: "{{ $labels.instance }}: a prepared sink transaction is stuck in doubt"
           runbook_url: app/docs/alerts.md#onceflowtransactionsindoubt
 
-      # The record of the group says so also when no worker is left to say it. Five minutes are
-      # beyond what workers need to take over from one that died.
+      # Based on the coordinator's log, so it also fires when no worker is left. Five minutes is
+      # longer than a failover takes.
       - alert: OnceflowDoubtOnRecord
         expr: >-
           time() - onceflow_meta_oldest_open_begun_timestamp_seconds > 300
@@ -45,11 +47,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: a two-phase epoch on record has not ended for minutes"
+          summary: "{{ $labels.instance }}: a transaction in the coordinator's log has been open for over 5 minutes"
           runbook_url: app/docs/alerts.md#onceflowdoubtonrecord
 
-      # One is chance: a pause that the group took for death. Three in a quarter of an hour are two
-      # workers with one name, or a machine that stands still again and again.
+      # A single fencing can follow a pause that the consumer group took for a crash. Three in 15
+      # minutes indicate two workers with the same name, or a machine that pauses repeatedly.
       - alert: OnceflowFencedRepeatedly
         expr: >-
           sum by (app) (
@@ -57,10 +59,10 @@ groups:
             * on (job, instance) group_left (app) onceflow_build_info) > 2
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.app }}: workers are fenced again and again"
+          summary: "{{ $labels.app }}: workers are being fenced repeatedly"
           runbook_url: app/docs/alerts.md#onceflowfencedrepeatedly
 
-      # Records were given up: their effects are missing until somebody sends them again.
+      # The effects of dead-lettered records are missing until the records are replayed.
       - alert: OnceflowDeadLetters
         expr: >-
           sum by (app, topic) (
@@ -68,37 +70,40 @@ groups:
             * on (job, instance) group_left (app) onceflow_build_info) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.app }}: records of {{ $labels.topic }} went to the dead letters"
+          summary: "{{ $labels.app }}: records of {{ $labels.topic }} were sent to the dead-letter queue"
           runbook_url: app/docs/alerts.md#onceflowdeadletters
 
-      # A refused row stays refused: each is one that a reader of the target misses.
+      # Rejected rows are not retried, so each of them is missing from the database.
       - alert: OnceflowOutboxRefused
         expr: sum by (job, instance, sink) (increase(onceflow_outbox_refused_total[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the target of the sink {{ $labels.sink }} refuses rows"
+          summary: "{{ $labels.instance }}: the database of sink {{ $labels.sink }} is rejecting rows"
           runbook_url: app/docs/alerts.md#onceflowoutboxrefused
 
-      # Tables are not what their records make, or nobody knows: the job runs hourly or daily.
+      # The state differs from what the input produces, or it has not been checked. The audit is
+      # expected to run hourly or daily.
       - alert: OnceflowAuditFailed
         expr: onceflow_audit_differences > 0 or time() - onceflow_audit_timestamp_seconds > 90000
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.app }}: an audit found rows that differ, or none ran for a day"
+          summary: "{{ $labels.app }}: an audit found state differences, or no audit has run for a day"
           runbook_url: app/docs/alerts.md#onceflowauditfailed
 
-      # Without it `onceflow txn list` may not show what is in doubt; Kafka and the sinks still do.
+      # With updates missing, `onceflow txn list` may omit in-doubt transactions. Kafka and the
+      # sinks still have the complete information.
       - alert: OnceflowRecordIncomplete
         expr: increase(onceflow_coordinator_lost_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the group's record lacks changes"
+          summary: "{{ $labels.instance }}: updates are missing from the coordinator's transaction log"
           runbook_url: app/docs/alerts.md#onceflowrecordincomplete
 
   - name: onceflow-progress
     rules:
-      # A target counts as a worker if it was one within a week: no name of a job is assumed, and
-      # one that is meant to be gone leaves the list of targets. A minute spares a rolling restart.
+      # A target counts as a worker if it was one within the last week, so no job name is assumed.
+      # Remove a decommissioned worker from the scrape targets. The minute allows for a rolling
+      # restart.
       - alert: OnceflowWorkerDown
         expr: >-
           max by (job, instance, app) (last_over_time(onceflow_build_info[7d]))
@@ -106,10 +111,10 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: a worker of {{ $labels.app }} does not answer"
+          summary: "{{ $labels.instance }}: a worker of {{ $labels.app }} is down"
           runbook_url: app/docs/alerts.md#onceflowworkerdown
 
-      # By application, not by job: several may share a job.
+      # Grouped by application, because several applications may share a job.
       - alert: OnceflowNoWorkerLeft
         expr: >-
           sum by (app) (
@@ -118,31 +123,32 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.app }}: no worker is left; nothing is processed"
+          summary: "{{ $labels.app }}: all workers are down; nothing is being processed"
           runbook_url: app/docs/alerts.md#onceflownoworkerleft
 
-      # A supervisor starts workers again by itself; more than three starts in a quarter of an hour
-      # are a reason that starting does not cure.
+      # A supervisor restarts workers automatically. More than three starts in 15 minutes indicate a
+      # problem that restarting does not fix.
       - alert: OnceflowWorkerRestarts
         expr: >-
           changes(process_start_time_seconds[15m]) > 3
           and on (job, instance) last_over_time(onceflow_build_info[15m])
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the worker ends and starts again and again"
+          summary: "{{ $labels.instance }}: the worker is in a crash loop"
           runbook_url: app/docs/alerts.md#onceflowworkerrestarts
 
-      # The worker measures it only beyond what a slow, failing record takes lawfully. It says so
-      # of any cause, a partition that stands alone included, and leaves if that may help.
+      # The worker reports a stall only after longer than a slow, failing record may legitimately
+      # take. This covers any cause, including a single stalled partition. The worker exits if a
+      # restart may help.
       - alert: OnceflowStandsStill
         expr: onceflow_standstill_seconds > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: work waits and does not move"
+          summary: "{{ $labels.instance }}: the worker is stalled"
           runbook_url: app/docs/alerts.md#onceflowstandsstill
 
-      # Epochs end ten times a second by default and after 30 s at the latest (the transaction's
-      # time-out), so that a minute without any, while input waits, is a standstill.
+      # By default, transactions end ten times per second, and after 30 s (the transaction timeout)
+      # at the latest. A minute without a commit while input is waiting is therefore a stall.
       - alert: OnceflowNoCommit
         expr: >-
           time() - max by (job, instance) (onceflow_last_commit_timestamp_seconds) > 60
@@ -150,11 +156,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: input waits and nothing is committed"
+          summary: "{{ $labels.instance }}: the worker has unread input but is not committing"
           runbook_url: app/docs/alerts.md#onceflownocommit
 
-      # High and growing: a backlog that is being worked off is no alarm. A minute is far above the
-      # commit interval; the slope is taken over five, so that bursts do not show.
+      # The lag must be both high and growing, so a shrinking backlog does not fire. One minute is
+      # far above the commit interval. The slope is taken over five minutes to ignore bursts.
       - alert: OnceflowTimeLagHigh
         expr: >-
           app:onceflow_time_lag_seconds:max > 60
@@ -162,47 +168,48 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.app }}: the lag is above a minute and grows"
+          summary: "{{ $labels.app }}: the time lag is above one minute and growing"
           runbook_url: app/docs/alerts.md#onceflowtimelaghigh
 
-      # Rebalances abort an epoch or two. One in twenty over ten minutes costs throughput and has a
-      # cause that stays.
+      # A rebalance aborts one or two transactions. One abort in twenty for ten minutes costs
+      # throughput and has a persistent cause.
       - alert: OnceflowAbortRatioHigh
         expr: app:onceflow_transactions_failed:ratio_rate5m > 0.05
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.app }}: more than 5 % of the transactions do not commit"
+          summary: "{{ $labels.app }}: more than 5% of transactions are aborted or fenced"
           runbook_url: app/docs/alerts.md#onceflowabortratiohigh
 
-      # Well above record_bound_s (15 s) and below the time-out of 30 s, which ends it by force.
+      # Well above record_bound_s (15 s) and below the transaction timeout (30 s), at which the
+      # brokers abort the transaction.
       - alert: OnceflowTransactionOpenLong
         expr: max_over_time(onceflow_transaction_open_age_seconds[2m]) > 20
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: a transaction was open for long; the brokers end it soon"
+          summary: "{{ $labels.instance }}: a transaction was open for over 20 s, close to its timeout"
           runbook_url: app/docs/alerts.md#onceflowtransactionopenlong
 
-      # A sink's short trouble holds partitions back for some seconds.
+      # A brief sink outage pauses partitions for only a few seconds.
       - alert: OnceflowPartitionsHeldBack
         expr: onceflow_partitions_held_back > 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: partitions wait for a sink that does not take their rows"
+          summary: "{{ $labels.instance }}: partitions are paused because a sink is not accepting rows"
           runbook_url: app/docs/alerts.md#onceflowpartitionsheldback
 
-      # A target that keeps up is behind by an epoch. A minute is one that does not, and five spare
-      # its restart.
+      # A database that keeps up lags by about one transaction, so one minute means that it is
+      # falling behind. The five minutes allow for a database restart.
       - alert: OnceflowOutboxBehind
         expr: onceflow_outbox_lag_seconds > 60
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the target of the sink {{ $labels.sink }} is behind"
+          summary: "{{ $labels.instance }}: the database of sink {{ $labels.sink }} lags behind its outbox"
           runbook_url: app/docs/alerts.md#onceflowoutboxbehind
 
-      # A restore may be long, so that its length is no alarm; that it does not move is one.
+      # A restore may take long, so only a lack of progress fires the alert.
       - alert: OnceflowRestoreStuck
         expr: >-
           onceflow_restore_remaining_records > 0
@@ -210,38 +217,39 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: the restore of task {{ $labels.task }} does not move"
+          summary: "{{ $labels.instance }}: the restore of task {{ $labels.task }} is making no progress"
           runbook_url: app/docs/alerts.md#onceflowrestorestuck
 
-      # Takeovers wait for fences and pending offsets, at most some 40 s; restores have an alert of
-      # their own, and here a quarter of an hour.
+      # A takeover waits at most about 40 s for fencing and pending offsets. Restores get 15 minutes
+      # here, and also have their own alert.
       - alert: OnceflowTasksNotRunning
         expr: sum by (job, instance) (onceflow_tasks{state!="running"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: tasks do not get to run"
+          summary: "{{ $labels.instance }}: assigned tasks have not been running for 15 minutes"
           runbook_url: app/docs/alerts.md#onceflowtasksnotrunning
 
-      # A deployment moves partitions once or twice for each worker.
+      # A deployment causes one or two rebalances per worker.
       - alert: OnceflowRebalanceStorm
         expr: sum by (job, instance) (increase(onceflow_rebalances_total[15m])) > 12
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: partitions move all the time"
+          summary: "{{ $labels.instance }}: the consumer group is rebalancing continually"
           runbook_url: app/docs/alerts.md#onceflowrebalancestorm
 
-      # Any is a disk that fails or is full; the store refuses further writes.
+      # Any background error means that the disk is failing or full. The state store rejects further
+      # writes.
       - alert: OnceflowStoreBroken
         expr: onceflow_rocksdb_background_errors > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: the store of task {{ $labels.task }} cannot write"
+          summary: "{{ $labels.instance }}: the state store of task {{ $labels.task }} cannot write to disk"
           runbook_url: app/docs/alerts.md#onceflowstorebroken
 
-      # Four hours are time to act in; the straight line is drawn through the last one. A gigabyte
-      # left is near the end whatever the slope is.
+      # Four hours leaves time to act; the forecast extrapolates the last hour. Less than 1 GB free
+      # fires regardless of the trend.
       - alert: OnceflowDiskWillFill
         expr: >-
           predict_linear(onceflow_data_directory_free_bytes[1h], 4 * 3600) < 0
@@ -251,22 +259,23 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the disk is full within hours"
+          summary: "{{ $labels.instance }}: the disk is nearly full or will fill within 4 hours"
           runbook_url: app/docs/alerts.md#onceflowdiskwillfill
 
   - name: onceflow-group
     rules:
-      # Elections take a second or two; half a minute is no election. Records are processed all the
-      # while, but a takeover from a dead worker with two-phase sinks is not recorded.
+      # An election takes a second or two, so 30 s without a leader is an outage. Processing
+      # continues, but failovers of workers with two-phase-commit sinks are not logged meanwhile.
       - alert: OnceflowNoLeader
         expr: cluster:onceflow_meta_leaders:sum == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.cluster }}: the replicated group has no leader"
+          summary: "{{ $labels.cluster }}: the coordinator cluster has no leader"
           runbook_url: app/docs/alerts.md#onceflownoleader
 
-      # Known as a worker is. The group goes on with a majority, and has none to spare any more.
+      # Nodes are detected in the same way as workers. The cluster continues with a majority, but
+      # may not tolerate another failure.
       - alert: OnceflowMemberDown
         expr: >-
           max by (job, instance, cluster) (last_over_time(onceflow_meta_info[7d]))
@@ -274,11 +283,11 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: a member of {{ $labels.cluster }} does not answer"
+          summary: "{{ $labels.instance }}: a coordinator node of {{ $labels.cluster }} is down"
           runbook_url: app/docs/alerts.md#onceflowmemberdown
 
-      # Each is a pause of a second. Five in a quarter of an hour are a network or a disk that is
-      # slow, or a member that comes and goes.
+      # Each leader change pauses the cluster for about a second. More than five in 15 minutes
+      # indicate a slow network or disk, or a node that keeps leaving and rejoining.
       - alert: OnceflowLeaderUnstable
         expr: >-
           max by (cluster) (
@@ -286,31 +295,32 @@ groups:
             * on (job, instance) group_left (cluster) onceflow_meta_info) > 5
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cluster }}: the leader of the replicated group changes all the time"
+          summary: "{{ $labels.cluster }}: the leader of the coordinator cluster keeps changing"
           runbook_url: app/docs/alerts.md#onceflowleaderunstable
 
-      # A member applies tens of thousands of entries a second.
+      # A node applies tens of thousands of entries per second.
       - alert: OnceflowApplyLag
         expr: onceflow_meta_apply_lag > 10000
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the member does not apply what is committed"
+          summary: "{{ $labels.instance }}: the coordinator node is behind in applying committed log entries"
           runbook_url: app/docs/alerts.md#onceflowapplylag
 
-      # A stall silences the member, so that it neither leads nor votes meanwhile.
+      # During a disk stall, the node neither leads nor votes.
       - alert: OnceflowMemberDiskStalls
         expr: increase(onceflow_meta_disk_stalls_total[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the member's disk stood still"
+          summary: "{{ $labels.instance }}: the coordinator node's disk stalled"
           runbook_url: app/docs/alerts.md#onceflowmemberdiskstalls
 
-      # Told later by itself. Five minutes are beyond any election.
+      # The worker sends its pending updates when it reconnects. Five minutes is longer than any
+      # election.
       - alert: OnceflowGroupUnreachable
         expr: onceflow_coordinator_waiting > 0 and onceflow_coordinator_connected == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the worker does not reach the replicated group"
+          summary: "{{ $labels.instance }}: the worker cannot reach the coordinator cluster"
           runbook_url: app/docs/alerts.md#onceflowgroupunreachable

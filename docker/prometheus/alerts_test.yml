@@ -1,4 +1,4 @@
-# For each alert a case in which it fires and one in which it does not.
+# Each alert has one test case in which it fires and one in which it does not.
 #
 #     promtool test rules docker/prometheus/alerts_test.yml
 rule_files: [rules.yml, alerts.yml]
@@ -15,7 +15,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "critical", job: "w", instance: "a:1"}
             exp_annotations:
-              summary: "a:1: an invariant of onceflow is broken; it stopped"
+              summary: "a:1: the worker stopped after an invariant violation (a bug in onceflow)"
               runbook_url: "app/docs/alerts.md#onceflowinvariantviolation"
   - name: "OnceflowInvariantViolation is silent: a worker that found none"
     interval: 1m
@@ -41,7 +41,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "critical", cluster: "c"}
             exp_annotations:
-              summary: "c: a sink ended rows against what Kafka decided"
+              summary: "c: a sink and Kafka disagree about the outcome of a transaction"
               runbook_url: "app/docs/alerts.md#onceflowheuristicoutcome"
   - name: "OnceflowHeuristicOutcome is silent: an old one on record, and a member that starts again and reads its log"
     interval: 1m
@@ -71,7 +71,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "critical", job: "w", instance: "a:1"}
             exp_annotations:
-              summary: "a:1: rows are prepared in a sink and not finished"
+              summary: "a:1: a prepared sink transaction is stuck in doubt"
               runbook_url: "app/docs/alerts.md#onceflowtransactionsindoubt"
   - name: "OnceflowTransactionsInDoubt is silent: epochs that take their time, and a sink that was away for two minutes"
     interval: 1m
@@ -95,7 +95,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "critical", job: "m", instance: "m:1"}
             exp_annotations:
-              summary: "m:1: a two-phase epoch on record has not ended for minutes"
+              summary: "m:1: a transaction in the coordinator's log has been open for over 5 minutes"
               runbook_url: "app/docs/alerts.md#onceflowdoubtonrecord"
   - name: "OnceflowDoubtOnRecord is silent: open ones that are young, then none"
     interval: 1m
@@ -121,7 +121,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", app: "shop"}
             exp_annotations:
-              summary: "shop: workers are fenced again and again"
+              summary: "shop: workers are being fenced repeatedly"
               runbook_url: "app/docs/alerts.md#onceflowfencedrepeatedly"
   - name: "OnceflowFencedRepeatedly is silent: one, as after a pause"
     interval: 1m
@@ -147,7 +147,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", app: "shop", topic: "orders"}
             exp_annotations:
-              summary: "shop: records of orders went to the dead letters"
+              summary: "shop: records of orders were sent to the dead-letter queue"
               runbook_url: "app/docs/alerts.md#onceflowdeadletters"
   - name: "OnceflowDeadLetters is silent: old ones only"
     interval: 1m
@@ -171,7 +171,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", job: "w", instance: "a:1", sink: "log"}
             exp_annotations:
-              summary: "a:1: the target of the sink log refuses rows"
+              summary: "a:1: the database of sink log is rejecting rows"
               runbook_url: "app/docs/alerts.md#onceflowoutboxrefused"
   - name: "OnceflowOutboxRefused is silent: none is"
     interval: 1m
@@ -199,11 +199,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", job: "n", instance: "a:1", app: "shop"}
             exp_annotations:
-              summary: "shop: an audit found rows that differ, or none ran for a day"
+              summary: "shop: an audit found state differences, or no audit has run for a day"
               runbook_url: "app/docs/alerts.md#onceflowauditfailed"
           - exp_labels: {severity: "warning", job: "n", instance: "a:1", app: "old"}
             exp_annotations:
-              summary: "old: an audit found rows that differ, or none ran for a day"
+              summary: "old: an audit found state differences, or no audit has run for a day"
               runbook_url: "app/docs/alerts.md#onceflowauditfailed"
   - name: "OnceflowAuditFailed is silent: the last one agreed"
     interval: 1h
@@ -227,7 +227,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", job: "w", instance: "a:1"}
             exp_annotations:
-              summary: "a:1: the group's record lacks changes"
+              summary: "a:1: updates are missing from the coordinator's transaction log"
               runbook_url: "app/docs/alerts.md#onceflowrecordincomplete"
   - name: "OnceflowRecordIncomplete is silent: all were told"
     interval: 1m
@@ -251,7 +251,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", job: "w", instance: "a:1", app: "shop"}
             exp_annotations:
-              summary: "a:1: a worker of shop does not answer"
+              summary: "a:1: a worker of shop is down"
               runbook_url: "app/docs/alerts.md#onceflowworkerdown"
   - name: "OnceflowWorkerDown is silent: another kind of target is down, and a worker was for a moment"
     interval: 1m
@@ -283,7 +283,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "critical", app: "shop"}
             exp_annotations:
-              summary: "shop: no worker is left; nothing is processed"
+              summary: "shop: all workers are down; nothing is being processed"
               runbook_url: "app/docs/alerts.md#onceflownoworkerleft"
   - name: "OnceflowNoWorkerLeft is silent: one of two is left"
     interval: 1m
@@ -313,7 +313,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", job: "w", instance: "a:1"}
             exp_annotations:
-              summary: "a:1: the worker ends and starts again and again"
+              summary: "a:1: the worker is in a crash loop"
               runbook_url: "app/docs/alerts.md#onceflowworkerrestarts"
   - name: "OnceflowWorkerRestarts is silent: one restart, and another program that starts all the time"
     interval: 1m
@@ -339,7 +339,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "critical", job: "w", instance: "a:1"}
             exp_annotations:
-              summary: "a:1: work waits and does not move"
+              summary: "a:1: the worker is stalled"
               runbook_url: "app/docs/alerts.md#onceflowstandsstill"
   - name: "OnceflowStandsStill is silent: it moved again"
     interval: 1m
@@ -363,7 +363,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "critical", job: "w", instance: "a:1"}
             exp_annotations:
-              summary: "a:1: input waits and nothing is committed"
+              summary: "a:1: the worker has unread input but is not committing"
               runbook_url: "app/docs/alerts.md#onceflownocommit"
   - name: "OnceflowNoCommit is silent: idle, and afterwards behind but committing"
     interval: 1m
@@ -389,7 +389,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", app: "shop"}
             exp_annotations:
-              summary: "shop: the lag is above a minute and grows"
+              summary: "shop: the time lag is above one minute and growing"
               runbook_url: "app/docs/alerts.md#onceflowtimelaghigh"
   - name: "OnceflowTimeLagHigh is silent: a backlog that is being worked off"
     interval: 1m
@@ -417,7 +417,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", app: "shop"}
             exp_annotations:
-              summary: "shop: more than 5 % of the transactions do not commit"
+              summary: "shop: more than 5% of transactions are aborted or fenced"
               runbook_url: "app/docs/alerts.md#onceflowabortratiohigh"
   - name: "OnceflowAbortRatioHigh is silent: one in hundred, and an application that ends none"
     interval: 1m
@@ -447,7 +447,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", job: "w", instance: "a:1"}
             exp_annotations:
-              summary: "a:1: a transaction was open for long; the brokers end it soon"
+              summary: "a:1: a transaction was open for over 20 s, close to its timeout"
               runbook_url: "app/docs/alerts.md#onceflowtransactionopenlong"
   - name: "OnceflowTransactionOpenLong is silent: a slow agent within its bound"
     interval: 1m
@@ -469,7 +469,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", job: "w", instance: "a:1"}
             exp_annotations:
-              summary: "a:1: partitions wait for a sink that does not take their rows"
+              summary: "a:1: partitions are paused because a sink is not accepting rows"
               runbook_url: "app/docs/alerts.md#onceflowpartitionsheldback"
   - name: "OnceflowPartitionsHeldBack is silent: for a moment"
     interval: 1m
@@ -491,7 +491,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", job: "w", instance: "a:1", sink: "log"}
             exp_annotations:
-              summary: "a:1: the target of the sink log is behind"
+              summary: "a:1: the database of sink log lags behind its outbox"
               runbook_url: "app/docs/alerts.md#onceflowoutboxbehind"
   - name: "OnceflowOutboxBehind is silent: a target that needs some seconds"
     interval: 1m
@@ -513,7 +513,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "critical", job: "w", instance: "a:1", task: "2_0", store: "totals"}
             exp_annotations:
-              summary: "a:1: the restore of task 2_0 does not move"
+              summary: "a:1: the restore of task 2_0 is making no progress"
               runbook_url: "app/docs/alerts.md#onceflowrestorestuck"
   - name: "OnceflowRestoreStuck is silent: a long one that moves, and one that is done"
     interval: 1m
@@ -539,7 +539,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", job: "w", instance: "a:1"}
             exp_annotations:
-              summary: "a:1: tasks do not get to run"
+              summary: "a:1: assigned tasks have not been running for 15 minutes"
               runbook_url: "app/docs/alerts.md#onceflowtasksnotrunning"
   - name: "OnceflowTasksNotRunning is silent: a rebalance"
     interval: 1m
@@ -563,7 +563,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", job: "w", instance: "a:1"}
             exp_annotations:
-              summary: "a:1: partitions move all the time"
+              summary: "a:1: the consumer group is rebalancing continually"
               runbook_url: "app/docs/alerts.md#onceflowrebalancestorm"
   - name: "OnceflowRebalanceStorm is silent: a deployment"
     interval: 1m
@@ -587,7 +587,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "critical", job: "w", instance: "a:1", task: "2_0", store: "totals"}
             exp_annotations:
-              summary: "a:1: the store of task 2_0 cannot write"
+              summary: "a:1: the state store of task 2_0 cannot write to disk"
               runbook_url: "app/docs/alerts.md#onceflowstorebroken"
   - name: "OnceflowStoreBroken is silent: none"
     interval: 1m
@@ -611,11 +611,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", job: "w", instance: "a:1"}
             exp_annotations:
-              summary: "a:1: the disk is full within hours"
+              summary: "a:1: the disk is nearly full or will fill within 4 hours"
               runbook_url: "app/docs/alerts.md#onceflowdiskwillfill"
           - exp_labels: {severity: "warning", job: "m", instance: "m:1"}
             exp_annotations:
-              summary: "m:1: the disk is full within hours"
+              summary: "m:1: the disk is nearly full or will fill within 4 hours"
               runbook_url: "app/docs/alerts.md#onceflowdiskwillfill"
   - name: "OnceflowDiskWillFill is silent: much is used and freed again"
     interval: 1m
@@ -643,7 +643,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "critical", cluster: "c"}
             exp_annotations:
-              summary: "c: the replicated group has no leader"
+              summary: "c: the coordinator cluster has no leader"
               runbook_url: "app/docs/alerts.md#onceflownoleader"
   - name: "OnceflowNoLeader is silent: an election"
     interval: 1m
@@ -669,7 +669,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", job: "m", instance: "m:1", cluster: "c"}
             exp_annotations:
-              summary: "m:1: a member of c does not answer"
+              summary: "m:1: a coordinator node of c is down"
               runbook_url: "app/docs/alerts.md#onceflowmemberdown"
   - name: "OnceflowMemberDown is silent: all answer"
     interval: 1m
@@ -695,7 +695,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", cluster: "c"}
             exp_annotations:
-              summary: "c: the leader of the replicated group changes all the time"
+              summary: "c: the leader of the coordinator cluster keeps changing"
               runbook_url: "app/docs/alerts.md#onceflowleaderunstable"
   - name: "OnceflowLeaderUnstable is silent: a member was restarted"
     interval: 1m
@@ -719,7 +719,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", job: "m", instance: "m:1"}
             exp_annotations:
-              summary: "m:1: the member does not apply what is committed"
+              summary: "m:1: the coordinator node is behind in applying committed log entries"
               runbook_url: "app/docs/alerts.md#onceflowapplylag"
   - name: "OnceflowApplyLag is silent: a burst"
     interval: 1m
@@ -741,7 +741,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", job: "m", instance: "m:1"}
             exp_annotations:
-              summary: "m:1: the member's disk stood still"
+              summary: "m:1: the coordinator node's disk stalled"
               runbook_url: "app/docs/alerts.md#onceflowmemberdiskstalls"
   - name: "OnceflowMemberDiskStalls is silent: none"
     interval: 1m
@@ -765,7 +765,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "warning", job: "w", instance: "a:1"}
             exp_annotations:
-              summary: "a:1: the worker does not reach the replicated group"
+              summary: "a:1: the worker cannot reach the coordinator cluster"
               runbook_url: "app/docs/alerts.md#onceflowgroupunreachable"
   - name: "OnceflowGroupUnreachable is silent: an application without a group, and one whose group is busy"
     interval: 1m

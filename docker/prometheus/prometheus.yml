@@ -1,5 +1,5 @@
-# Scrapes the workers and the members of compose.yaml. Rules and dashboards join by job and instance
-# and do not depend on how either is named.
+# Scrapes the workers and coordinator nodes of compose.yaml. Rules and dashboards join by job and
+# instance, and do not depend on their names.
 global:
   scrape_interval: 5s
   evaluation_interval: 15s

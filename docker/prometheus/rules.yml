@@ -1,9 +1,10 @@
-# Recording rules: what dashboards and alerts ask for again and again, per application and group.
+# Recording rules for the queries that dashboards and alerts share, per application and coordinator
+# cluster.
 #
-# Names are level:metric:operation. The level is what is left of the labels: `app` is joined from
-# onceflow_build_info, `cluster` from onceflow_meta_info, by job and instance. So nothing depends on
-# how targets are named. Rates are over a minute where people look at load, and over five minutes
-# where a ratio or a quantile has to stand still to be read.
+# Names have the form level:metric:operation, where the level is the label that remains. `app` is
+# joined from onceflow_build_info and `cluster` from onceflow_meta_info, by job and instance, so
+# nothing depends on how targets are named. Rates use one minute for load, and five minutes where a
+# ratio or quantile needs smoothing.
 groups:
   - name: onceflow-applications
     interval: 15s
@@ -11,7 +12,7 @@ groups:
       - record: app:onceflow_workers:count
         expr: count by (app) (onceflow_build_info)
 
-      # Replays of aborted attempts count again, here and in what is produced.
+      # Records that are reprocessed after an abort count again, both as consumed and as produced.
       - record: app:onceflow_records_consumed:rate1m
         expr: >-
           sum by (app) (
@@ -24,7 +25,7 @@ groups:
             rate(onceflow_records_produced_total[1m])
             * on (job, instance) group_left (app) onceflow_build_info)
 
-      # A partition is told by its owner alone, so that nothing is counted twice.
+      # Only a partition's owner reports it, so nothing is counted twice.
       - record: app:onceflow_offset_lag:sum
         expr: >-
           sum by (app) (
@@ -41,7 +42,8 @@ groups:
             rate(onceflow_transactions_total[5m])
             * on (job, instance) group_left (app) onceflow_build_info)
 
-      # 0 while nothing ends; the bound in the divisor keeps an idle application from being NaN.
+      # 0 while no transaction ends. The lower bound on the divisor avoids NaN for an idle
+      # application.
       - record: app:onceflow_transactions_failed:ratio_rate5m
         expr: >-
           sum by (app) (app_outcome:onceflow_transactions:rate5m{outcome!="committed"})
@@ -81,15 +83,15 @@ groups:
       - record: cluster:onceflow_meta_members:count
         expr: count by (cluster) (onceflow_meta_info)
 
-      # 1 in a sound group. 0: nobody leads. 2 for moments: an old leader has not noticed yet.
+      # 1 in a healthy cluster, 0 without a leader, and briefly 2 until a deposed leader steps down.
       - record: cluster:onceflow_meta_leaders:sum
         expr: >-
           sum by (cluster) (
             onceflow_meta_role{role="leader"}
             * on (job, instance) group_left (cluster) onceflow_meta_info)
 
-      # What the group's record holds for ever: the members' maximum, because one that starts reads
-      # its log again and counts up from nothing meanwhile.
+      # Totals from the coordinator's log. Take the maximum over the nodes, because a restarting
+      # node counts up from 0 while it reads its log.
       - record: cluster:onceflow_meta_heuristic_transactions:max
         expr: >-
           max by (cluster) (
@@ -108,7 +110,8 @@ groups:
             rate(onceflow_meta_commands_total[1m])
             * on (job, instance) group_left (cluster) onceflow_meta_info)
 
-      # Joined before the quantile: members of a group share a way of life, and a slow disk shows.
+      # Joined before the quantile: the nodes of a cluster have the same workload, and a slow disk
+      # still shows.
       - record: cluster:onceflow_meta_append_seconds:p99_rate5m
         expr: >-
           histogram_quantile(0.99, sum by (cluster, le) (

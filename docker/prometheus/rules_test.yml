@@ -1,4 +1,4 @@
-# What the recording rules make of two applications and a group of two.
+# Tests of the recording rules, with two applications and a coordinator cluster of two nodes.
 #
 #     promtool test rules docker/prometheus/rules_test.yml
 rule_files: [rules.yml]

@@ -1,4 +1,4 @@
-# Takes every dashboard of docker/grafana/dashboards, and follows changes of the files.
+# Loads all dashboards from docker/grafana/dashboards, and reloads them when the files change.
 apiVersion: 1
 providers:
   - name: onceflow

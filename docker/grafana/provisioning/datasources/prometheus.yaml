@@ -1,4 +1,4 @@
-# The dashboards take whichever Prometheus is chosen at their top; this is the default one.
+# The default data source. Each dashboard has a selector for choosing another Prometheus.
 apiVersion: 1
 datasources:
   - name: Prometheus
