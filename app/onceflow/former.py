@@ -50,6 +50,6 @@ class FormerModules:
             for each in map(import_module, present):
                 if hasattr(each, name):
                     return getattr(each, name)
-            raise AttributeError(f"module {module.__name__!r} has no attribute {name!r} any more")
+            raise AttributeError(f"module {module.__name__!r} no longer has an attribute {name!r}")
 
         module.__dict__["__getattr__"] = find

@@ -454,11 +454,12 @@ class Settings(BaseModel):
     def _check_together(self) -> Self:
         if self.commit_interval_ms > self.record_bound_s * 1000:
             raise ValueError(
-                "commit_interval_ms must not exceed record_bound_s: a transaction stays open for "
-                "one interval and one slow record, and its timeout is twice the record bound"
+                "commit_interval_ms must not exceed record_bound_s: a transaction can stay open "
+                "for one commit interval plus one slow record, and it times out after twice "
+                "record_bound_s"
             )
         if self.run_records > self.in_flight_records:
-            raise ValueError("run_records must not exceed in_flight_records: no run would fit")
+            raise ValueError("run_records must not exceed in_flight_records")
         return self
 
     @property
@@ -546,8 +547,8 @@ def settings_file(environ: Mapping[str, str], directory: Path) -> Path | None:
         path = directory / named
         if not path.is_file():
             raise ConfigError(
-                f"{FILE_VARIABLE} names {named}, which is no file. Nothing was started. "
-                "Correct the path, or unset the variable."
+                f"{FILE_VARIABLE} is set to {named}, which is not a file. Nothing was started. "
+                "Fix the path, or unset the variable."
             )
         return path
     path = directory / FILE_NAME
@@ -562,9 +563,7 @@ def url_arguments(url: str) -> dict[str, object]:
     found: dict[str, object] = {}
     for name, value in parse_qsl(urlsplit(url).query, keep_blank_values=True):
         if name in found:
-            raise ConfigError(
-                f"The broker URL sets {name} twice, so it is unclear which is meant. Remove one."
-            )
+            raise ConfigError(f"The broker URL sets {name} twice. Remove one of the values.")
         found[name] = value
     return found
 
@@ -581,8 +580,9 @@ def bootstrap_of(broker: str) -> str:
         address = each.strip().partition("://")[2] or each.strip()
         if not address or any(sign in address for sign in "/?@ "):
             raise ConfigError(
-                f"The broker {broker!r} is not host:port, with commas between several. Nothing was "
-                "done. Security options are settings, as ONCEFLOW_KAFKA__SECURITY_PROTOCOL."
+                f"The broker {broker!r} is not host:port or a comma-separated list of such "
+                "addresses. Nothing was done. Specify security options as settings, such as "
+                "ONCEFLOW_KAFKA__SECURITY_PROTOCOL."
             )
         host, colon, port = address.rpartition(":")
         if ":" in host and not address.startswith("["):
@@ -623,8 +623,8 @@ def _read_file(file: Path | None) -> dict[str, object]:
         return tomllib.loads(text_of(file.read_bytes()))
     except (OSError, ValueError) as error:
         raise ConfigError(
-            f"The settings file {file} cannot be read: {error}. Nothing was started. Correct it, "
-            f"or point {FILE_VARIABLE} at another."
+            f"The settings file {file} cannot be read: {error}. Nothing was started. Fix the "
+            f"file, or set {FILE_VARIABLE} to another file."
         ) from error
 
 
@@ -632,7 +632,7 @@ def _flat(value: object, source: Source) -> dict[str, object]:
     """Flatten ``{"security": {"protocol": x}}``, as TOML nests it, into dotted names."""
     if not isinstance(value, Mapping):
         raise ConfigError(
-            f"Setting kafka ({source}) must map librdkafka options to values, not be a "
+            f"Setting kafka ({source}) must map librdkafka options to values; got "
             f"{type(value).__name__}."
         )
     flat: dict[str, object] = {}
@@ -662,20 +662,24 @@ def _number(name: str, value: object) -> object:
     if number.is_integer():
         return str(int(number))
     if name not in _FRACTIONS:
-        raise ValueError(f"{name} = {value}: must be a whole number")
+        raise ValueError(f"{name} = {value}: must be an integer")
     return str(number)
 
 
 def _parse_address(value: str) -> HttpAddress:
     host, colon, port = value.rpartition(":")
     if not colon or not host or not port.isascii() or not port.isdigit() or int(port) > _PORT_MAX:
-        raise ValueError("must be host:port with a port of at most 65535 (http also takes off)")
+        raise ValueError("must be host:port with a port of at most 65535 (http also accepts off)")
     return HttpAddress(host.strip("[]"), int(port))
 
 
 def _unknown(name: str, source: Source, names: Mapping[str, object]) -> str:
     similar = difflib.get_close_matches(name, names, n=1)
-    hint = f"Did you mean {similar[0]}?" if similar else "onceflow config --explain lists them all."
+    hint = (
+        f"Did you mean {similar[0]}?"
+        if similar
+        else ("Run 'onceflow config --explain' to list all settings.")
+    )
     return f"There is no setting {name} ({source}); nothing was started. {hint}"
 
 
@@ -690,7 +694,7 @@ def _explain_errors(error: ValidationError, sources: Mapping[str, Source]) -> st
         given = f" = {said}" if is_told else ""
         where = f" ({sources[name]})" if name in sources else ""
         lines.append(f"{name}{given}{where}: {reason}")
-    return "Wrong settings; nothing was started. Correct them:\n  " + "\n  ".join(lines)
+    return "Invalid settings; nothing was started. Fix the following:\n  " + "\n  ".join(lines)
 
 
 def _shown(name: str, value: object) -> str:

@@ -85,7 +85,7 @@ def read_moment_ms(text: str) -> int:
         return int(text)
     found = datetime.fromisoformat(text)
     if found.tzinfo is None:
-        raise ValueError("the time has no zone")
+        raise ValueError("the time has no time zone")
     return round(found.timestamp() * 1000)
 
 
@@ -138,7 +138,7 @@ def _json_by_python(value: object) -> str:
         written = json.dumps(plain, ensure_ascii=False, separators=(",", ":"))
         return _HALVES.sub(lambda found: f"\\\\u{ord(found[0]):04x}", written)
     except (TypeError, ValueError, RecursionError):
-        return '"it cannot be shown"'
+        return '"<unprintable value>"'
 
 
 class ErrorText(NamedTuple):
@@ -165,7 +165,7 @@ def text_of(error: BaseException, clean: Callable[[str], str] = str) -> ErrorTex
             reason, stack = read(error)
             break
         except Exception:  # noqa: BLE001 - it is nested too deep, or has odd parts
-            reason = stack = f"{type(error).__qualname__}: it cannot be shown"
+            reason = stack = f"{type(error).__qualname__}: <unprintable exception>"
     reason, stack = clean(reason), clean(stack)
     return ErrorText(utf8(reason, slice(REASON_BYTES_MAX)).decode(), utf8(stack).decode())
 
@@ -175,7 +175,7 @@ def message_of(error: BaseException) -> str:
     try:
         return utf8(str(error)).decode()
     except Exception:  # noqa: BLE001 - as above
-        return "it does not say why"
+        return "<exception str() failed>"
 
 
 def _read(error: BaseException) -> tuple[str, str]:

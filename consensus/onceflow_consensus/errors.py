@@ -38,13 +38,13 @@ class InvalidOptions(ConsensusError):  # noqa: N818 - named by what is wrong, as
 class DropReason(Enum):
     """Why a proposal or a read was not taken."""
 
-    NO_LEADER = "no leader is known here"
-    NOT_A_MEMBER = "the leader is no longer a member of its group"
+    NO_LEADER = "this node knows of no leader"
+    NOT_A_MEMBER = "the leader is no longer a member of the cluster"
     TRANSFERRING = "leadership is being transferred"
-    FORWARDING_DISABLED = "this replica does not lead and may not forward"
-    UNCOMMITTED_BOUND = "too many bytes are proposed and not committed"
-    READ_BOUND = "too many reads wait for their confirmation"
-    RECONFIGURING = "a membership change is under way, and nothing follows it until it is applied"
+    FORWARDING_DISABLED = "this node is not the leader, and forwarding is disabled"
+    UNCOMMITTED_BOUND = "too many proposed bytes are still uncommitted"
+    READ_BOUND = "too many reads are waiting for confirmation"
+    RECONFIGURING = "a membership change is in progress and must be applied first"
 
 
 class ProposalDropped(ConsensusError):  # noqa: N818 - see above
@@ -54,7 +54,7 @@ class ProposalDropped(ConsensusError):  # noqa: N818 - see above
     """
 
     def __init__(self, reason: DropReason) -> None:
-        super().__init__(f"proposal dropped: {reason.value}; it is not in the log, so repeat it")
+        super().__init__(f"proposal dropped: {reason.value}; it is not in the log, so retry it")
         self.reason = reason
 
 
@@ -62,16 +62,16 @@ class ReadDropped(ConsensusError):  # noqa: N818 - see above
     """The read index was not asked for. Reaction: back off, then ask again."""
 
     def __init__(self, reason: DropReason) -> None:
-        super().__init__(f"read dropped: {reason.value}; nothing was read, so ask again")
+        super().__init__(f"read dropped: {reason.value}; nothing was read, so retry it")
         self.reason = reason
 
 
 class RefusalReason(Enum):
     """Why a message was not stepped."""
 
-    LOCAL_KIND = "this kind of message is only for a replica's own use"
-    UNKNOWN_PEER = "the answer comes from a peer outside the configuration"
-    NOT_CONTIGUOUS = "its entries do not follow one another, or are of a later term than itself"
+    LOCAL_KIND = "this message type is internal to a node"
+    UNKNOWN_PEER = "the response comes from a peer outside the configuration"
+    NOT_CONTIGUOUS = "its entries are not contiguous, or have a later term than the message"
 
 
 class MessageRefused(ConsensusError):  # noqa: N818 - see above
@@ -88,8 +88,8 @@ class ConfChangeRefusal(Enum):
     ALREADY_JOINT = "the configuration is joint; leave it before entering another"
     ZERO_VOTERS = "a configuration without voters cannot become joint"
     NOT_JOINT = "the configuration is not joint, so there is nothing to leave"
-    SIMPLE_WHILE_JOINT = "the configuration is joint, so that single changes must wait"
-    NO_VOTERS_LEFT = "the change removes every voter, so that nothing could ever commit"
+    SIMPLE_WHILE_JOINT = "the configuration is joint; leave it before making a single change"
+    NO_VOTERS_LEFT = "the change removes every voter, so nothing could be committed"
     TOO_MANY_VOTERS = "more than one voter changes; this is only safe through a joint configuration"
 
 
@@ -113,8 +113,8 @@ class SnapshotUnreadable(ConsensusError):  # noqa: N818 - see above
 
     def __init__(self, finding: str) -> None:
         super().__init__(
-            f"the snapshot cannot be restored: {finding}; the state is unchanged. Take another "
-            "snapshot, or the version of the program that wrote this one."
+            f"the snapshot cannot be restored: {finding}; the state is unchanged. Use another "
+            "snapshot, or the version of onceflow that wrote this one."
         )
 
 

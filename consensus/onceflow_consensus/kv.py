@@ -176,7 +176,7 @@ class KeyValueMachine:
             try:
                 command = decode(payload)
             except msgspec.DecodeError:
-                responses.append(encode(Refused("not a command of the key-value space")))
+                responses.append(encode(Refused("not a command of the key-value store")))
                 continue
             place = crc32(command.key) % _SHARDS
             known = self._shards[place]
@@ -197,12 +197,12 @@ class KeyValueMachine:
     def _apply(self, command: Command, place: int) -> Response:
         key = command.key
         if not 0 < len(key) <= limits.MAX_KEY_BYTES:
-            return Refused(f"a key has 1 to {limits.MAX_KEY_BYTES} bytes")
+            return Refused(f"a key must have 1 to {limits.MAX_KEY_BYTES} bytes")
         found = self._shards[place].get(key)
         if isinstance(command, Delete):
             return self._delete(place, key, found)
         if len(command.value) > limits.MAX_VALUE_BYTES:
-            return Refused(f"a value has at most {limits.MAX_VALUE_BYTES} bytes")
+            return Refused(f"a value must have at most {limits.MAX_VALUE_BYTES} bytes")
         if not isinstance(command, Put) and not _is_expected(command, found):
             return Mismatch(0 if found is None else found[1])
         if self._frozen[place]:
@@ -232,7 +232,7 @@ class KeyValueMachine:
         try:
             query = _QUERIES.decode(question)
         except msgspec.DecodeError:
-            return _ENCODER.encode(Refused("not a query of the key-value space"))
+            return _ENCODER.encode(Refused("not a query of the key-value store"))
         if isinstance(query, Get):
             value, version = self._shards[crc32(query.key) % _SHARDS].get(query.key, (b"", 0))
             return _ENCODER.encode(Found(value, version))

@@ -400,7 +400,7 @@ def _read_header(block: bytes) -> _Header:
         raise SnapshotUnreadable(f"its header cannot be read: {error}") from error
     if header.version != _STATE_VERSION:
         raise SnapshotUnreadable(
-            f"it is of format {header.version} and this program reads {_STATE_VERSION}"
+            f"it has format {header.version}, but this version reads format {_STATE_VERSION}"
         )
     return header
 
@@ -428,7 +428,7 @@ def _read_blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:
             yield bytes(held[content:end])
             start = end
         del held[:start]
-    raise SnapshotUnreadable("it is cut off")
+    raise SnapshotUnreadable("it is truncated")
 
 
 def _block_end(held: bytearray, start: int) -> int | None:

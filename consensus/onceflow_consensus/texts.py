@@ -26,7 +26,7 @@ def text_of(data: bytes) -> str:
     encoding = next((name for mark, name in _MARKED if data.startswith(mark)), "utf-8")
     if encoding.startswith("utf-8") and b"\0" in data:
         raise EncodingError(
-            "it holds zero bytes, as UTF-16 without its mark does; save it as UTF-8"
+            "it contains NUL bytes and may be UTF-16 without a byte order mark; save it as UTF-8"
         )
     try:
         text = data.decode(encoding)

@@ -188,9 +188,11 @@ def troubled_worker(name: str = "airports") -> WorkerBoard:
     why = f"ValueError: no such airport {name}"
     board.dead_letter("flights", 3, 1_201_007, f"airline.{name}", why, NOW_S)
     rows = [
-        partition(0, PartitionState.HELD, "a sink does not take its rows"),
-        partition(1, PartitionState.RETRYING, "a record failed; records are tried one by one"),
-        partition(5, PartitionState.RESTORING, "its tables are filled from their changelogs"),
+        partition(0, PartitionState.HELD, "a sink is not accepting its rows"),
+        partition(
+            1, PartitionState.RETRYING, "a record failed; records are being retried one at a time"
+        ),
+        partition(5, PartitionState.RESTORING, "its state is being restored from the changelogs"),
         *(partition(number) for number in (2, 3, 4)),
     ]
     doubt = InDoubtRow(

@@ -217,8 +217,8 @@ async def test_it_says_when_nobody_answers_any_more(browser, served):
         await tab.open(server.url, width=1280)
         server.stop()
         await tab.until("!document.getElementById('lost').hidden")
-        assert re.match(r"No answer for \d+ s", await tab.value(TEXT.format("lost")))
-        assert re.match(r"✕ No answer for \d+ s . flights", await tab.value("document.title"))
+        assert re.match(r"No response for \d+ s", await tab.value(TEXT.format("lost")))
+        assert re.match(r"✕ No response for \d+ s . flights", await tab.value("document.title"))
         assert "grayscale(1)" in await tab.value(
             "getComputedStyle(document.querySelector('main')).filter"
         )

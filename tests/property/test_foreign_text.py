@@ -187,7 +187,7 @@ def test_json_of_commands_shows_what_json_may_hold(value, expected):
 
 def test_what_no_json_can_say_is_named():
     for value in ({(1, 2): 3, "a": "\ud83c"}, 10**5_000, nested_lists(100_000)):
-        assert json_of(value) == '"it cannot be shown"'
+        assert json_of(value) == '"<unprintable value>"'
 
 
 def nested_lists(levels):

@@ -279,7 +279,7 @@ ERRORS = {
     "TimeoutError": TimeoutError(),
     "GeneratorExit": GeneratorExit(),
     "ExceptionGroup: group (1 sub-exception)\n  ValueError: within": group_of(1),
-    "ExceptionGroup: it cannot be shown": group_of(2_000),
+    "ExceptionGroup: <unprintable exception>": group_of(2_000),
     "SyntaxError: odd": SyntaxError("odd", ("file", 1, 2, "text")),
     "OddError: <exception str() failed>": OddError(),
     "PanicError: no": PanicError("no"),

@@ -32,34 +32,50 @@ if TYPE_CHECKING:
 
 
 WORDS: Final = {
-    "incarnation": "One start of a worker process; its transactions carry this name.",
-    "waiting records": "Records that are not committed yet, those in hand included.",
-    "behind by": "Age of the oldest record that waits.",
-    "last commit": "When results, state and positions were last made final, all together.",
-    "in doubt": "Transactions with a database that have begun and not ended. Each takes "
-    "milliseconds; a worker ends what another one left.",
-    "dead letters": "Records that failed too often and were put aside in a topic of their own.",
-    "topology": "What the application consists of, and how records go through it.",
-    "committed offset": "The next record to process. Whoever takes over begins here.",
-    "end": "Where the partition ends. Marks of transactions have offsets too, so it may lie some "
-    "behind the committed offset although no record waits.",
-    "event time": "How far the application is by the times in its records.",
-    "restores": "Tables that are read from Kafka because this worker did not have them.",
-    "commit epochs": "What a worker does between two commits: it becomes final as a whole, or is "
-    "undone and repeated.",
-    "gate closed": "How long no record was processed because of the commit.",
-    "process": "Records go through the agents.",
-    "seal": "Changed table rows are written to Kafka.",
-    "prepare": "Databases check and store the rows, not visible yet.",
-    "offsets": "The positions join the transaction.",
-    "flush": "All that was sent reaches Kafka.",
-    "commit": "Kafka makes it final.",
-    "replicated group": "Processes that keep a record of the transactions with databases.",
-    "term": "Number of the election that made the leader.",
-    "leader": "The member that decides the order of changes.",
-    "commit index": "The last change that more than half of the members have.",
-    "applied index": "The last change that a member has carried out.",
-    "sessions": "Clients whose repeated requests take effect once.",
+    "incarnation": (
+        "A worker instance: one start of a worker process. Its transactions carry this id."
+    ),
+    "lag (records)": "Input records that are not committed yet, including those being processed.",
+    "time lag": "Age of the oldest input record that is not committed yet.",
+    "last commit": "When output, state and input offsets were last committed, in one transaction.",
+    "in doubt": (
+        "Sink transactions that are neither committed nor rolled back yet. They normally last "
+        "milliseconds. If a worker fails, another worker resolves its transactions."
+    ),
+    "dead-letter records": (
+        "Records that failed permanently and were sent to the dead-letter queue."
+    ),
+    "topology": (
+        "The topics, agents, tables and sinks of the application, and how records flow between "
+        "them."
+    ),
+    "committed offset": "The offset at which processing resumes after a restart or failover.",
+    "end offset": (
+        "The end of the partition. Transaction markers also occupy offsets, so it can be greater "
+        "than the committed offset even when the lag is 0."
+    ),
+    "event time": "The point that event time has reached, based on the timestamps of the records.",
+    "restores": (
+        "Tables that are being restored from their changelogs, because the local state is missing "
+        "or out of date."
+    ),
+    "commit epochs": (
+        "An epoch is the work between two commits, in one Kafka transaction. It is either "
+        "committed as a whole, or aborted and reprocessed."
+    ),
+    "paused for commit": "How long processing was paused for the commit (the gate was closed).",
+    "process": "The agents process records.",
+    "seal": "Changed table entries are written to the changelogs.",
+    "prepare": "Two-phase-commit sinks prepare their rows, which are not visible yet.",
+    "offsets": "The input offsets are added to the transaction.",
+    "flush": "The producer waits until Kafka has acknowledged all records.",
+    "commit": "Kafka commits the transaction.",
+    "coordinator cluster": "A replicated service that logs open and in-doubt sink transactions.",
+    "term": "The election term. It increases with every leader election.",
+    "leader": "The node that orders the entries of the replicated log.",
+    "commit index": "The last log entry that is committed by a majority of the nodes.",
+    "applied index": "The last log entry that the node has applied.",
+    "sessions": "Open client sessions. A session makes a retried request take effect only once.",
 }
 
 
@@ -102,11 +118,11 @@ def verdict_of(document: WorkerDocument | MemberDocument) -> PageVerdict:
         good = "Running: everything is committed exactly once"
     else:
         problems = sorted(_of_member(document), key=lambda each: each.level is not Level.BAD)
-        good = "Taking part, and up to date"
+        good = "Running: this node is up to date"
     if not problems:
         return PageVerdict(Level.GOOD, good, ())
     level = problems[0].level
-    headline = "Something needs attention" if level is Level.BAD else "Working, with remarks"
+    headline = "Something needs attention" if level is Level.BAD else "Running, with warnings"
     if (
         level is Level.NOTE
         and isinstance(document, WorkerDocument)
@@ -123,30 +139,32 @@ def _of_worker(document: WorkerDocument) -> Iterator[Problem]:
     if document.facts_age_s is not None and document.facts_age_s > PAGE_STALE_S:
         yield Problem(
             Level.BAD,
-            f"what is shown is {document.facts_age_s:.0f} s old: the event loop does not run",
-            "look for an agent that blocks: make its call asynchronous or move it to a thread",
+            f"this status is {document.facts_age_s:.0f} s old: the event loop is blocked",
+            "look for a blocking call in an agent, and make it asynchronous or move it to a thread",
         )
     if document.state == "running" and document.commit_for_s > PAGE_STALE_S:
         yield Problem(
             Level.BAD,
-            f"a commit has been under way for {document.commit_for_s:.0f} s, and no record is "
-            "processed meanwhile",
-            "check that Kafka and the sinks answer; nothing is lost, and the worker goes on, or "
-            "ends to be started again",
+            f"a commit has been in progress for {document.commit_for_s:.0f} s, and processing is "
+            "paused until it ends",
+            "check that Kafka and the sinks are available; no data is lost, and the worker either "
+            "continues or exits so that it can be restarted",
         )
     if document.held_partitions:
         yield Problem(
             Level.BAD,
-            f"{_some(document.held_partitions, 'partition')} held back, while the others go on",
-            "see their reasons below, and participant_unavailable or record_failed in the log",
+            f"{_some(document.held_partitions, 'partition')} paused; other partitions are still "
+            "being processed",
+            "see the reasons under Partitions, and search the log for participant_unavailable or "
+            "record_failed",
         )
     yield from _in_doubt(document)
     age_s = document.last_commit_age_s
     if document.offset_lag and age_s is not None and age_s > _NO_COMMIT_S:
         yield Problem(
             Level.BAD,
-            f"records wait, and nothing was committed for {age_s:.0f} s",
-            "look for kafka_unreachable and offsets_pending in the log",
+            f"records are waiting, but nothing has been committed for {age_s:.0f} s",
+            "search the log for kafka_unreachable and offsets_pending",
         )
     for row in document.failing_agents.rows[:_AGENTS_NAMED_MAX]:
         yield Problem(Level.NOTE, f"{row.agent or 'a stream'}: {row.what}", row.do)
@@ -156,26 +174,27 @@ def _of_worker(document: WorkerDocument) -> Iterator[Problem]:
 def _of_others(document: WorkerDocument) -> Iterator[Problem]:
     """Find problems of the other workers and of the replicated group."""
     if document.crew is not None and document.crew.why:
-        yield Problem(Level.NOTE, "Kafka does not tell which workers there are", document.crew.why)
+        yield Problem(Level.NOTE, "the consumer group could not be queried", document.crew.why)
     if document.crew is not None and document.crew.without_worker.count:
         left = document.crew.without_worker
         yield Problem(
             Level.NOTE,
-            f"no worker reads {_some(left.count, 'partition')}, such as {left.rows[0]}",
-            "let all workers run the same version of the application; a restart of one that reads "
-            "other topics than the rest gives them out again",
+            f"no worker is assigned to {_some(left.count, 'partition')}, such as {left.rows[0]}",
+            "run the same version of the application on all workers; restarting a worker that "
+            "subscribes to different topics reassigns the partitions",
         )
     if document.group is not None and not document.group.is_connected:
         yield Problem(
             Level.NOTE,
-            "the replicated group does not answer; records are processed and committed without it",
-            "check that more than half of its members run: onceflow meta status",
+            "the coordinator cluster is unavailable; processing and commits continue without it",
+            "check that a majority of its nodes is running: onceflow meta status",
         )
     elif document.group is not None and not all(m.is_reachable for m in document.group.members):
         yield Problem(
             Level.NOTE,
-            "a member of the replicated group does not answer",
-            "start it again; the group works while more than half of its members do",
+            "a coordinator node is unreachable",
+            "restart the node; the cluster stays available while a majority of its nodes is "
+            "running",
         )
 
 
@@ -185,7 +204,7 @@ def _in_doubt(document: WorkerDocument) -> Iterator[Problem]:
         yield Problem(
             Level.BAD,
             f"{_some(len(old), 'transaction')} in doubt for more than {PAGE_IN_DOUBT_S:.0f} s",
-            f"look at the oldest: {old[0].command}",
+            f"inspect the oldest: {old[0].command}",
         )
 
 
@@ -203,23 +222,27 @@ def _of_member(document: MemberDocument) -> Iterator[Problem]:
     if lost:
         yield Problem(
             Level.NOTE,
-            "this member has no connection to " + ", ".join(str(row.id) for row in lost),
-            "check that they run and that the network lets members reach each other",
+            "this node has no connection to " + ", ".join(f"node {row.id}" for row in lost),
+            "check that those nodes are running and that the network allows connections between "
+            "nodes",
         )
     if member.heuristic or member.contradicted:
         yield Problem(
             Level.BAD,
-            f"{member.heuristic} outcomes in sinks contradict what Kafka decided, and "
-            f"{member.contradicted} told decisions contradict recorded ones",
-            "onceflow txn list shows them",
+            f"{_some(member.heuristic, 'heuristic outcome')} (a sink contradicts Kafka) and "
+            f"{_some(member.contradicted, 'reported decision')} in conflict with the "
+            "coordinator's log",
+            "list them with 'onceflow txn list'; see app/docs/in-doubt.md",
         )
 
 
 _MEMBER_ADVICE = {
-    "event_loop_stalled": "restart it, and look at its CPU and disk",
-    "starting": "wait; it reads its log",
-    "no_leader_known": "check that more than half of the members run and reach each other",
-    "not_caught_up": "wait; it applies what it missed",
+    "event_loop_stalled": "restart the node, and check its CPU and disk",
+    "starting": "wait; the node is reading its log",
+    "no_leader_known": (
+        "check that a majority of the nodes is running and that they can reach each other"
+    ),
+    "not_caught_up": "wait; the node is applying the log entries that it missed",
 }
 
 

@@ -38,22 +38,22 @@ CHALLENGE = 'Basic realm="onceflow", charset="UTF-8", Bearer realm="onceflow"'
 """The logins that a refusal asks for, as ``WWW-Authenticate``."""
 
 ROWS_REFUSAL = (
-    "Rows of tables need a token of their own: as 'Authorization: Bearer TOKEN'. Whoever runs the "
-    "process set it with http_state_token_file.\n"
+    "Interactive queries require their own token, sent as 'Authorization: Bearer TOKEN'. The "
+    "operator of this worker configures it with http_state_token_file.\n"
 )
 """The text of a refusal for rows."""
 
 REFUSAL = (
-    "This needs the token of the status server: as 'Authorization: Bearer TOKEN', or as the "
-    "password, with any user name. Whoever runs the process set it with http_token or "
-    "http_token_file.\n"
+    "Authentication required. Send the status server's token as 'Authorization: Bearer TOKEN', or "
+    "as the basic-auth password with any user name. The operator of this process configures it "
+    "with http_token or http_token_file.\n"
 )
 """The text of a refusal."""
 
 MISDIRECTED = (
-    "The status server listens on this machine alone and has no token, so it is answered only "
-    "under localhost, an address, or this machine's name: a website could read it otherwise. Ask "
-    "for localhost, let the proxy in between send 'Host: localhost', or set http_token_file.\n"
+    "Host header rejected. The status server listens on loopback without a token, so it accepts "
+    "only localhost, an IP address or this machine's name; this prevents DNS rebinding attacks. "
+    "Request localhost, make your proxy send 'Host: localhost', or set http_token_file.\n"
 )
 """The answer to a request for another host."""
 
@@ -87,22 +87,22 @@ class Protection:
         """Read the protection from the settings ``http_token`` and so on."""
         if token and token_file:
             raise ConfigError(
-                "http_token and http_token_file are both set, so that it is unclear which is "
-                "meant. Nothing was started. Remove one."
+                "http_token and http_token_file are both set. Nothing was started. Remove one of "
+                "them."
             )
         if (tls_cert is None) != (tls_key is None):
             raise ConfigError(
-                "http_tls_cert and http_tls_key belong together, and only one is set. Nothing was "
-                "started. Set both, or none."
+                "Only one of http_tls_cert and http_tls_key is set. Nothing was started. Set both "
+                "or neither."
             )
         found = read_token(token_file, "http_token_file") if token_file else token or ""
         _check_token(found)
         rows_token = read_token(state_token_file, "http_state_token_file")
         if rows_token and rows_token == found:
             raise ConfigError(
-                "http_state_token_file has the token of the status page. Nothing was started. Rows "
-                "of tables are data, which not everybody may read who watches workers. Make "
-                "another token with: openssl rand -hex 32"
+                "http_state_token_file contains the same token as the status page. Nothing was "
+                "started. Use a separate token, so that access to monitoring does not grant "
+                "access to table data. Generate one with: openssl rand -hex 32"
             )
         return cls(
             found,
@@ -127,11 +127,12 @@ class Protection:
             if not is_there
         )
         raise ConfigError(
-            f"The status server was to listen on {host}, which is not this machine alone, without "
-            f"{lacking}: whoever reaches it could read names of topics, errors and states. Nothing "
-            "was started and nothing was consumed. Set these, or listen on 127.0.0.1, or, where "
-            "the network keeps others out, say that it is meant: http_exposure=allow "
-            "(ONCEFLOW_HTTP_EXPOSURE=allow, or --http-exposure allow of a member)."
+            f"The status server would listen on {host}, which is not a loopback address, without "
+            f"{lacking}. Anyone who can reach it could read topic names, errors and worker "
+            "status. Nothing was started and no records were processed. Add the missing settings, "
+            "or listen on 127.0.0.1. If the network already restricts access, set "
+            "http_exposure=allow (ONCEFLOW_HTTP_EXPOSURE=allow, or --http-exposure allow for a "
+            "coordinator node). See app/docs/security.md."
         )
 
     def shows_token(self, url: str) -> bool:
@@ -151,9 +152,8 @@ class Protection:
         except OSError as error:  # ssl.SSLError is one
             raise ConfigError(
                 f"The TLS files of the status server, {self.tls_cert} and {self.tls_key}, cannot "
-                f"be used ({error}). Nothing was started. Check that they are PEM files in UTF-8 "
-                "that can be read, and that key and certificate belong together (http_tls_cert, "
-                "http_tls_key)."
+                f"be used ({error}). Nothing was started. Check that they are readable PEM files "
+                "in UTF-8 and that the key matches the certificate (http_tls_cert, http_tls_key)."
             ) from error
         return context
 
@@ -216,8 +216,8 @@ def is_local_name(host: str) -> bool:
 def _refuse_encrypted() -> str:
     """Replace OpenSSL's question for a password, for which a service would wait for ever."""
     raise ConfigError(
-        "The key of the status server (http_tls_key) is encrypted, and nobody is there to type its "
-        "password. Nothing was started. Decrypt it with: openssl pkey -in KEY -out NEW_KEY"
+        "The private key of the status server (http_tls_key) is encrypted, which is not "
+        "supported. Nothing was started. Decrypt it with: openssl pkey -in KEY -out NEW_KEY"
     )
 
 
@@ -229,13 +229,13 @@ def read_token(path: str | None, setting: str) -> str:
         token = text_of(Path(path).read_bytes()).strip()
     except (OSError, EncodingError) as error:
         raise ConfigError(
-            f"The token file {path} ({setting}) cannot be read ({error}). Nothing was "
-            "started. Correct the path, the file or its permissions."
+            f"The token file {path} ({setting}) cannot be read ({error}). Nothing was started. "
+            "Check the path, the file's content and its permissions."
         ) from error
     if not token:
         raise ConfigError(
-            f"The token file {path} ({setting}) is empty. Nothing was started. Write a token "
-            "into it: openssl rand -hex 32"
+            f"The token file {path} ({setting}) is empty. Nothing was started. Generate a token "
+            "for it with: openssl rand -hex 32"
         )
     _check_token(token)
     return token
@@ -244,7 +244,7 @@ def read_token(path: str | None, setting: str) -> str:
 def _check_token(token: str) -> None:
     if token and (len(token) < HTTP_TOKEN_CHARS_MIN or not token.isascii()):
         raise ConfigError(
-            f"The token of the status server has to be ASCII and have at least "
-            f"{HTTP_TOKEN_CHARS_MIN} characters, so that it cannot be guessed. Nothing was "
-            "started. Make one with: openssl rand -hex 32"
+            f"The token of the status server must be ASCII and at least {HTTP_TOKEN_CHARS_MIN} "
+            "characters long, so that it cannot be guessed. Nothing was started. Generate one "
+            "with: openssl rand -hex 32"
         )

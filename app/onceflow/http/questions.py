@@ -98,13 +98,13 @@ class Question(NamedTuple):
         unknown = sorted(query.keys() - _READERS.keys())
         if unknown:
             known = ", ".join(sorted(_READERS.keys() - {"owner", "encoded"}))
-            raise Unanswered(400, f"The question has an unknown part. Those that exist: {known}.")
+            raise Unanswered(400, f"Unknown query parameter. Supported parameters: {known}.")
         given: dict[str, Any] = {}
         for name, text in query.items():
             try:
                 given |= _READERS[name](text)
             except ValueError:
-                raise Unanswered(400, f"{name}= has a value that cannot be read.") from None
+                raise Unanswered(400, f"Invalid value for query parameter {name}=.") from None
         return cls(table, key, **given)
 
     def path(self) -> str:
@@ -177,8 +177,8 @@ class Workers:
         except OSError as error:
             raise ConfigError(
                 f"The certificates in {authorities} (http_tls_ca) cannot be used ({error}). "
-                "Nothing was started. Give a PEM file with the authority that signed those of the "
-                "workers."
+                "Nothing was started. Specify a PEM file with the certificate authority (CA) that "
+                "signed the workers' certificates."
             ) from error
         self._session: aiohttp.ClientSession | None = None
 
@@ -200,7 +200,9 @@ class Workers:
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
             # The text of the error may have the URL, and that the key.
             kind = type(error).__name__
-            raise Unanswered(_BUSY, f"The worker at {address} does not answer ({kind}).") from None
+            raise Unanswered(
+                _BUSY, f"The worker at {address} is not responding ({kind})."
+            ) from None
         if response.status not in (200, 404) or "error" in document:
             raise Unanswered(response.status, str(document.get("error", "")))
         return document

@@ -44,7 +44,7 @@ SAFETY = {
 """Headers of every answer: no caching, and no guessing of another content type."""
 
 BUSY = Unanswered(
-    HTTPStatus.SERVICE_UNAVAILABLE, "The worker does not answer: its event loop is busy."
+    HTTPStatus.SERVICE_UNAVAILABLE, "The worker is not responding: its event loop is busy."
 )
 """What is said if the worker's loop has not even refused a question in time."""
 

@@ -98,7 +98,7 @@ class HttpAddress:
         if not number.isascii() or not number.isdigit() or int(number) > _PORT_MAX:
             raise ConfigError(
                 f"The address of the status server, {text!r}, is not host:port with a port from 0 "
-                f"to {_PORT_MAX}. Nothing was started. Set it as in 127.0.0.1:9464."
+                f"to {_PORT_MAX}. Nothing was started. Use an address such as 127.0.0.1:9464."
             )
         return cls(host if colon and host else DEFAULT_HOST, int(number), origin)
 
@@ -203,7 +203,7 @@ class HttpServer:
                 LogEvent.HTTP_PORT_TAKEN,
                 taken=self._address.port,
                 used=self.port,
-                action="set ONCEFLOW_HTTP to choose one",
+                action="set ONCEFLOW_HTTP to choose the port",
             )
         log.info(LogEvent.HTTP_LISTENING, url=self.url)
 
@@ -348,8 +348,8 @@ class HttpServer:
 
 
 _NO_ROWS = (
-    "This process does not serve rows of tables. Whoever runs it allows that with "
-    "http_state_token_file."
+    "Interactive queries over HTTP are not enabled in this process. To enable them, set "
+    "http_state_token_file. See app/docs/queries.md."
 )
 
 
@@ -416,9 +416,9 @@ def _listen(address: HttpAddress) -> _Listener:
             taken = "is in use" if error.errno == EADDRINUSE else f"cannot be used ({error})"
             where = host_port(address.host, address.port) + (f"-{last}" if moves else "")
             raise ConfigError(
-                f"The address of the status server, {where}, {taken}. Nothing was started and "
-                "nothing was consumed. Stop what listens there, or set ONCEFLOW_HTTP (host:port; "
-                "port 0 takes any free one)."
+                f"The address of the status server, {where}, {taken}. Nothing was started and no "
+                "records were processed. Stop the process that listens there, or set "
+                "ONCEFLOW_HTTP to another host:port (port 0 selects a free port)."
             ) from error
 
 

@@ -44,7 +44,7 @@ class FailingAgentRow:
         """Return how many records the agent gave up, since when, and the last error."""
         records = f"{self.records:,} record{'' if self.records == 1 else 's'}"
         since = moment(self.since_unix_s)
-        return f"{records} given up since {since} UTC, the last one for {self.last_error}"
+        return f"{records} dead-lettered since {since} UTC; last error: {self.last_error}"
 
 
 def with_one_more(
@@ -53,8 +53,8 @@ def with_one_more(
     """Return the agent's row with one more given-up record, at ``at_s`` in Unix time."""
     records, since_s = (0, at_s) if before is None else (before.records, before.since_unix_s)
     do = (
-        "correct the agent, or the table of its sink, as the error says; then send the records "
-        f"back: onceflow dlq replay MODULE:APP --agent {shlex.quote(agent)}"
+        "fix the agent or its sink's database table, as the error indicates; then replay the "
+        f"records: onceflow dlq replay MODULE:APP --agent {shlex.quote(agent)}"
     )
     return FailingAgentRow(agent, records + 1, since_s, at_s, error, do)
 

@@ -60,19 +60,27 @@ class Reason(StrEnum):
 
 
 _ADVICE = {
-    Reason.POLL_STALLED: "the process is stuck or starved of CPU: take a stack dump, restart it",
+    Reason.POLL_STALLED: "the process is stuck or starved of CPU: take a stack dump and restart it",
     Reason.LOOP_STALLED: (
-        "an agent blocks the event loop: make its call asynchronous or move it to a thread"
+        "an agent is blocking the event loop: make the blocking call asynchronous or move it to a "
+        "thread"
     ),
-    Reason.FATAL: "read the error in the log; exit code 4 means: do not restart blindly",
+    Reason.FATAL: (
+        "read the error in the log; after exit code 4, fix the cause before you restart (see "
+        "app/docs/troubleshooting.md)"
+    ),
     Reason.NOT_ASSIGNED: (
-        "the group has not given this worker its partitions: check that the broker answers"
+        "the consumer group has not assigned partitions to this worker yet: check that the broker "
+        "is reachable"
     ),
-    Reason.TASK_NOT_RUNNING: "wait; see restore progress in onceflow_restore_remaining_records",
+    Reason.TASK_NOT_RUNNING: (
+        "wait; onceflow_restore_remaining_records shows the progress of a restore"
+    ),
     Reason.STANDS_STILL: (
-        "read the warnings in the log; the worker ends by itself if a fresh one may do better"
+        "read the warnings in the log; the worker exits by itself if a restart may resolve the "
+        "stall"
     ),
-    Reason.STOPPING: "none: the worker drains, commits and leaves",
+    Reason.STOPPING: "no action is needed: the worker drains, commits and exits",
 }
 _STALLED = {Heartbeat.POLL: Reason.POLL_STALLED, Heartbeat.LOOP: Reason.LOOP_STALLED}
 
@@ -256,7 +264,7 @@ class Health:
         for source, bound_s in self._bounds_s.items():
             age_s = at_s - self._beats_s[source]
             if age_s > bound_s:
-                why = f"no sign of life for {age_s:.1f} s, bound {bound_s:.1f} s"
+                why = f"no heartbeat for {age_s:.1f} s (timeout {bound_s:.1f} s)"
                 reasons.append(_reason(source.value, _STALLED[source], why))
         return reasons
 
@@ -275,7 +283,7 @@ class Health:
             if health.state is not TaskState.RUNNING:
                 why = f"{health.state.value} for {at_s - health.since_s:.1f} s"
                 if health.remaining_records is not None:
-                    why += f", {health.remaining_records} changelog records remain"
+                    why += f", changelog records remaining: {health.remaining_records}"
                 reasons.append(_reason(f"task {task_name(task)}", Reason.TASK_NOT_RUNNING, why))
         return reasons
 

@@ -54,68 +54,118 @@ def _field(series: str, meaning: str, *path: str, scale: float = 1.0) -> Statist
 CLIENT_FIELDS = (
     _field("queued_messages{client}", "Messages in the producer's queues.", "msg_cnt"),
     _field("queued_bytes{client}", "Size of the messages in the producer's queues.", "msg_size"),
-    _field("queued_events{client}", "Events waiting for the application.", "replyq"),
+    _field(
+        "queued_events{client}",
+        "Events, such as delivery reports and errors, waiting for the worker to poll them.",
+        "replyq",
+    ),
     _field("requests_sent_total{client}", "Requests sent to brokers.", "tx"),
     _field("responses_received_total{client}", "Responses received from brokers.", "rx"),
     _field("messages_sent_total{client}", "Messages sent to brokers.", "txmsgs"),
     _field("messages_received_total{client}", "Messages received from brokers.", "rxmsgs"),
 )
 GROUP_FIELDS = (
-    _field("group_state{client,state}", "1 for the group client's state.", "state"),
-    _field("group_join_state{client,state}", "1 for the state of joining the group.", "join_state"),
+    _field(
+        "group_state{client,state}",
+        "1 for the current state of the consumer group client.",
+        "state",
+    ),
+    _field(
+        "group_join_state{client,state}", "1 for the consumer's current join state.", "join_state"
+    ),
     _field("group_rebalances_total{client}", "Rebalances seen by the client.", "rebalance_cnt"),
-    _field("group_assigned_partitions{client}", "Partitions assigned.", "assignment_size"),
+    _field(
+        "group_assigned_partitions{client}",
+        "Partitions assigned to the consumer.",
+        "assignment_size",
+    ),
     _field(
         "group_rebalance_age_seconds{client}",
-        "Since the last rebalance.",
+        "Time since the last rebalance.",
         "rebalance_age",
         scale=_MS,
     ),
 )
 EOS_FIELDS = (
-    _field("eos_idempotence_state{client,state}", "1 for the producer id's state.", "idemp_state"),
+    _field(
+        "eos_idempotence_state{client,state}",
+        "1 for the current state of the idempotent producer.",
+        "idemp_state",
+    ),
     _field(
         "eos_idempotence_state_age_seconds{client}",
-        "Time in that state.",
+        "Time since the state of the idempotent producer last changed.",
         "idemp_stateage",
         scale=_MS,
     ),
-    _field("eos_transaction_state{client,state}", "1 for the transaction's state.", "txn_state"),
+    _field(
+        "eos_transaction_state{client,state}",
+        "1 for the current transaction state of the producer.",
+        "txn_state",
+    ),
     _field(
         "eos_transaction_state_age_seconds{client}",
-        "Time in that state.",
+        "Time since the transaction state last changed.",
         "txn_stateage",
         scale=_MS,
     ),
     _field("eos_may_produce{client}", "1 while the transaction accepts messages.", "txn_may_enq"),
-    _field("eos_producer_id{client}", "Producer id; -1 while there is none.", "producer_id"),
-    _field("eos_producer_epoch{client}", "Producer epoch; fencing raises it.", "producer_epoch"),
+    _field("eos_producer_id{client}", "Producer id; -1 if none is assigned.", "producer_id"),
     _field(
-        "eos_producer_ids_total{client}", "Producer ids acquired, one at the start.", "epoch_cnt"
+        "eos_producer_epoch{client}",
+        "Kafka's producer epoch. Fencing increments it.",
+        "producer_epoch",
+    ),
+    _field(
+        "eos_producer_ids_total{client}",
+        "Producer ids acquired, including the first one at startup.",
+        "epoch_cnt",
     ),
 )
 BROKER_FIELDS = (
-    _field("broker_state{client,broker,state}", "1 for the connection's state.", "state"),
+    _field(
+        "broker_state{client,broker,state}",
+        "1 for the current state of the broker connection.",
+        "state",
+    ),
     _field("broker_requests_waiting{client,broker}", "Requests waiting to be sent.", "outbuf_cnt"),
     _field("broker_responses_awaited{client,broker}", "Requests in flight.", "waitresp_cnt"),
-    _field("broker_send_errors_total{client,broker}", "Transmission errors.", "txerrs"),
-    _field("broker_receive_errors_total{client,broker}", "Reception errors.", "rxerrs"),
-    _field("broker_retries_total{client,broker}", "Requests sent again.", "txretries"),
+    _field(
+        "broker_send_errors_total{client,broker}", "Errors while sending to the broker.", "txerrs"
+    ),
+    _field(
+        "broker_receive_errors_total{client,broker}",
+        "Errors while receiving from the broker.",
+        "rxerrs",
+    ),
+    _field("broker_retries_total{client,broker}", "Request retries.", "txretries"),
     _field("broker_timeouts_total{client,broker}", "Requests that timed out.", "req_timeouts"),
     _field("broker_connects_total{client,broker}", "Connection attempts.", "connects"),
     _field("broker_disconnects_total{client,broker}", "Connections lost.", "disconnects"),
-    _field("broker_rtt_avg_seconds{client,broker}", "Mean round trip.", "rtt", "avg", scale=_US),
-    _field("broker_rtt_p99_seconds{client,broker}", "Round trip, p99.", "rtt", "p99", scale=_US),
+    _field(
+        "broker_rtt_avg_seconds{client,broker}",
+        "Mean round-trip time to the broker.",
+        "rtt",
+        "avg",
+        scale=_US,
+    ),
+    _field(
+        "broker_rtt_p99_seconds{client,broker}",
+        "99th percentile of the round-trip time to the broker.",
+        "rtt",
+        "p99",
+        scale=_US,
+    ),
     _field(
         "broker_queue_p99_seconds{client,broker}",
-        "Wait in the output queue, p99.",
+        "99th percentile of the time that requests wait in the output queue.",
         "outbuf_latency",
         "p99",
         scale=_US,
     ),
     _field(
         "broker_throttle_avg_seconds{client,broker}",
-        "Mean throttling by quota.",
+        "Mean time for which the broker throttled requests because of a quota.",
         "throttle",
         "avg",
         scale=_MS,
@@ -128,14 +178,16 @@ CONSUMED_FIELDS = (
         "fetchq_cnt",
     ),
     _field(
-        "partition_fetched_bytes{client,topic,partition}", "Size of those messages.", "fetchq_size"
+        "partition_fetched_bytes{client,topic,partition}",
+        "Size of the fetched messages not yet consumed.",
+        "fetchq_size",
     ),
 )
 PRODUCED_FIELDS = (
     _field("partition_queued{client,topic,partition}", "Messages waiting to be sent.", "msgq_cnt"),
     _field(
         "partition_in_flight{client,topic,partition}",
-        "Messages sent, not acknowledged.",
+        "Messages sent but not yet acknowledged.",
         "msgs_inflight",
     ),
 )

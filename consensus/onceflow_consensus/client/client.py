@@ -99,7 +99,7 @@ class ClientOptions:
     def __post_init__(self) -> None:
         """Refuse what cannot work."""
         if not self.addresses:
-            raise InvalidOptions("a client needs the address of at least one member")
+            raise InvalidOptions("a client needs the address of at least one node")
 
 
 @dataclass(slots=True)
@@ -164,7 +164,7 @@ class GroupClient:
         if self._link is not None:
             self._link.abort()
             self._link = None
-        self._fail_all(GroupUnreachable("the client was closed before this was answered"))
+        self._fail_all(GroupUnreachable("the client was closed before a response arrived"))
 
     async def submit(self, command: bytes) -> bytes:
         """Carry a command out, once; return the state machine's response.
@@ -214,7 +214,7 @@ class GroupClient:
         """
         answer = await self._ask(make)
         if not isinstance(answer, Done):
-            raise RequestRefused(f"a member answered something else: {answer}")
+            raise RequestRefused(f"unexpected response from a node: {answer}")
         return answer
 
     def _ask(self, make: Callable[[int], Request]) -> asyncio.Future[Answer]:
@@ -294,7 +294,7 @@ class GroupClient:
                 if not future.done():
                     future.set_result(result)
             return
-        failure = error or RequestRefused(f"a member answered something else: {answer}")
+        failure = error or RequestRefused(f"unexpected response from a node: {answer}")
         for future in futures:
             if not future.done():
                 future.set_exception(failure)
@@ -304,7 +304,7 @@ class GroupClient:
         while True:
             address = self._next_address or next(self._rotation)
             self._next_address = None
-            self._why = "no answer"
+            self._why = "no response"
             try:
                 await self._serve(address)
                 pause_s = _PAUSE_MIN_S
@@ -453,7 +453,7 @@ class GroupClient:
             for request_id, asked in [*self._asked.items()]:
                 if asked.deadline_s <= now_s and not asked.future.done():
                     del self._asked[request_id]
-                    asked.future.set_exception(GroupUnreachable("no member answered in time"))
+                    asked.future.set_exception(GroupUnreachable("no node responded in time"))
             is_connected = self._link is not None and not self._ended.is_set()
             waits = is_connected and bool(self._submits or self._asked)
             if waits and now_s - self._heard_s > self._silence_s:

@@ -120,8 +120,8 @@ class Commands:
         status = Status(outcome[0])
         if status in _LOST:
             lost = SessionLost(
-                "the session ended, so that it is not known which of its unanswered commands took "
-                "effect; look at the state, then open another session"
+                "the session ended, so it is unknown which of its pending commands took effect; "
+                "check the state, then open a new session"
             )
             self.fail(lost)
             raise lost
@@ -129,7 +129,9 @@ class Commands:
             return False
         waiting = self._unanswered.pop(sequence, None)
         if waiting is not None and not waiting.future.done():
-            waiting.future.set_exception(RequestRefused(f"the group refused a command: {status}"))
+            waiting.future.set_exception(
+                RequestRefused(f"the cluster rejected a command: {status}")
+            )
         return True
 
     def give_up_late(self, now_s: float) -> None:
@@ -140,8 +142,8 @@ class Commands:
             if not waiting.future.done():
                 waiting.future.set_exception(
                     GroupUnreachable(
-                        "no member answered in time; the command may still take effect, once at "
-                        "most. Check the addresses and the members."
+                        "no node responded in time; the command may still take effect, at most "
+                        "once. Check the addresses and that the nodes are running."
                     )
                 )
 

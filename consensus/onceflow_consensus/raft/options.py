@@ -89,7 +89,7 @@ class RaftOptions:
             (self.heartbeat_ticks > 0, "heartbeat_ticks must be at least 1"),
             (
                 self.election_ticks > self.heartbeat_ticks,
-                "election_ticks must exceed heartbeat_ticks, else no leader lasts",
+                "election_ticks must exceed heartbeat_ticks, or followers keep starting elections",
             ),
             (self.max_inflight_messages > 0, "max_inflight_messages must be at least 1"),
             (
@@ -101,7 +101,7 @@ class RaftOptions:
             (self.max_pending_reads > 0, "max_pending_reads must be at least 1"),
             (
                 self.check_quorum or self.read_mode is not ReadMode.LEASE,
-                "lease reads need check_quorum: without it a cut-off leader answers stale reads",
+                "lease reads need check_quorum: without it a partitioned leader serves stale reads",
             ),
         )
         for holds, sentence in rules:

@@ -143,7 +143,7 @@ class Administration:
     def _transfer(self, conversation: Conversation, request: Transfer) -> None:
         member = self._member
         if request.to not in member.replica.status.configuration.voters.peer_ids:
-            detail = f"member {request.to} is no voter of this group"
+            detail = f"node {request.to} is not a voter in this cluster"
             conversation.refuse(request.request_id, Refusal.BAD_REQUEST, 0, detail)
         elif request.to == member.options.peer_id:
             conversation.answer(Done(request.request_id))
@@ -153,7 +153,7 @@ class Administration:
         elif self._handover is not None:
             conversation.refuse(request.request_id, Refusal.OVERLOADED)
         elif request.to not in member.links.connected:
-            detail = f"member {request.to} is not connected"
+            detail = f"node {request.to} is not connected"
             conversation.refuse(request.request_id, Refusal.NOT_TAKEN_OVER, 0, detail)
         else:
             self._handover = _Handover(request.to, {conversation: request.request_id})
@@ -192,13 +192,13 @@ class Administration:
         member = self._member
         op = _OPS.get(request.op)
         if op is None:
-            return f"{request.op!r} is no operation; use one of {sorted(_OPS)}"
+            return f"unknown operation {request.op!r}; use one of {sorted(_OPS)}"
         if op is ChangeOp.REMOVE:
             return ""
         if request.peer_id in member.data.removed:
             return (
-                f"id {request.peer_id} belonged to a member that was removed, whose promises still "
-                "count; give the new one another id"
+                f"id {request.peer_id} belonged to a node that was removed, and reusing it is "
+                "unsafe because its earlier votes still count; give the new node another id"
             )
         given = request.peer_address or request.client_address
         try:
@@ -230,7 +230,7 @@ class Administration:
         try:
             change_configuration(self._member.replica.status.configuration, change.change)
         except ConfChangeRefused as refused:
-            detail = f"it does not fit the present members: {refused}"
+            detail = f"the change is not valid for the current membership: {refused}"
             change.conversation.refuse(change.request_id, Refusal.BAD_REQUEST, 0, detail)
         else:
             change.conversation.refuse(change.request_id, Refusal.OVERLOADED)
@@ -264,7 +264,7 @@ class Administration:
         handover.ticks += 1
         if handover.ticks >= _TRANSFER_TIMEOUTS * election_ticks:
             self._handover = None
-            handover.refuse(Refusal.NOT_TAKEN_OVER, f"member {handover.to} did not take over")
+            handover.refuse(Refusal.NOT_TAKEN_OVER, f"node {handover.to} did not become the leader")
         elif handover.ticks % (_TRY_TIMEOUTS * election_ticks) == 0:
             self._member.replica.transfer_leadership(handover.to)
 

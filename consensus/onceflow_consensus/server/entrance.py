@@ -160,9 +160,9 @@ class Entrance(ABC):
 
     def _objection(self, hello: Hello) -> Objection:
         if hello.version != PROTOCOL_VERSION:
-            return Refusal.WRONG_VERSION, f"this member speaks version {PROTOCOL_VERSION}"
+            return Refusal.WRONG_VERSION, f"this node uses protocol version {PROTOCOL_VERSION}"
         if hello.cluster_id != self._member.options.cluster_id:
-            return Refusal.WRONG_CLUSTER, "this member belongs to another group"
+            return Refusal.WRONG_CLUSTER, "this node belongs to another cluster"
         return self._objection_to(hello)
 
 
@@ -188,7 +188,7 @@ class ClientGate(Entrance):
             (
                 hello.purpose is not Purpose.CLIENT,
                 Refusal.BAD_REQUEST,
-                "this address is for clients; peers have another one",
+                "this is the client address; peers must use the peer address",
             ),
             (
                 not hmac.compare_digest(given, expected),
@@ -199,7 +199,7 @@ class ClientGate(Entrance):
             (
                 self.client_count >= limits.MAX_CLIENTS,
                 Refusal.OVERLOADED,
-                f"{limits.MAX_CLIENTS} clients are connected",
+                f"the limit of {limits.MAX_CLIENTS} client connections is reached",
             ),
         )
         return next(((why, detail) for is_met, why, detail in rules if is_met), (None, ""))
@@ -261,11 +261,14 @@ class PeerGate(Entrance):
     def _objection_to(self, hello: Hello) -> Objection:
         options = self._member.options
         if hello.purpose is Purpose.CLIENT:
-            return Refusal.BAD_REQUEST, "this address is for peers; clients have another one"
+            return (
+                Refusal.BAD_REQUEST,
+                "this is the peer address; clients must use the client address",
+            )
         if hello.engine != options.engine.value:
-            return Refusal.WRONG_CLUSTER, f"this group's engine is {options.engine.value}"
+            return Refusal.WRONG_CLUSTER, f"this cluster's engine is {options.engine.value}"
         if hello.to != options.peer_id:
-            return Refusal.WRONG_CLUSTER, f"this is member {options.peer_id}, not {hello.to}"
+            return Refusal.WRONG_CLUSTER, f"this is node {options.peer_id}, not {hello.to}"
         return None, ""
 
     def _admit(self, link: FrameLink, hello: Hello) -> Take:
@@ -289,7 +292,7 @@ class PeerGate(Entrance):
     def _begin_snapshot(self, link: FrameLink, bodies: list[bytes]) -> None:
         messages = self._member.codec.decode(bodies[0])
         if len(messages) != 1 or messages[0].raft_snapshot is None:
-            raise FrameRefused("a stream of a snapshot begins with the message that announces it")
+            raise FrameRefused("a snapshot stream must begin with the message that announces it")
         expected = decode_reference(messages[0].raft_snapshot.data)
         self._supersede(messages[0].sender)
         try:
@@ -309,7 +312,9 @@ class PeerGate(Entrance):
         for link, receiving in [*self._receiving.items()]:
             if receiving.sender == sender:
                 if receiving.is_whole:
-                    raise FrameRefused("a snapshot of this peer is whole and is being taken")
+                    raise FrameRefused(
+                        "a complete snapshot from this peer is already being installed"
+                    )
                 del self._receiving[link]
                 receiving.abandon()
                 link.abort()
@@ -353,7 +358,7 @@ class _Receiving:
         """Write a chunk; finish when the file is whole."""
         partial, expected = self._partial, self._expected
         if partial.size_bytes + len(chunk) > expected.size_bytes:
-            raise FrameRefused("a snapshot is longer than was announced")
+            raise FrameRefused("a snapshot is longer than announced")
         try:
             partial.write(chunk)
         except OSError as error:
@@ -362,7 +367,7 @@ class _Receiving:
             return
         if partial.size_bytes == expected.size_bytes:
             if partial.reference != expected:
-                raise FrameRefused("a snapshot does not have its checksum")
+                raise FrameRefused("a snapshot failed its checksum")
             self._finishing = asyncio.create_task(self._finish(), name="finish-snapshot")
 
     async def _finish(self) -> None:

@@ -78,11 +78,11 @@ class ServerOptions:
     def __post_init__(self) -> None:
         """Refuse what cannot work."""
         if not self.cluster_id:
-            raise InvalidOptions("cluster_id is empty; give the group a name")
+            raise InvalidOptions("cluster_id is empty; give the cluster a name")
         if self.start is Start.FOUND and self.peer_id not in self.members:
             raise InvalidOptions(
-                f"member {self.peer_id} is not among the members {sorted(self.members)} that found "
-                "the group; correct the list, or let it join"
+                f"node {self.peer_id} is not among the initial members {sorted(self.members)} of "
+                "the cluster; fix the list, or make the node join the existing cluster"
             )
         self.engine_options()
 

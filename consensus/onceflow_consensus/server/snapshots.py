@@ -146,7 +146,9 @@ class Snapshots:
 
         def closed(_link: FrameLink, error: Exception | None) -> None:
             if not answer.done():
-                answer.set_exception(error or ConnectionResetError("closed before it answered"))
+                answer.set_exception(
+                    error or ConnectionResetError("connection closed before a response arrived")
+                )
 
         def take(_link: FrameLink, _bodies: list[bytes]) -> None:
             if not answer.done():

@@ -84,11 +84,11 @@ def decode_reference(data: bytes) -> StateReference:
     try:
         reference = _decode_reference(data)
     except msgspec.DecodeError as error:
-        raise FrameRefused(f"a snapshot refers to nothing that can be read: {error}") from error
+        raise FrameRefused(f"a snapshot has an unreadable state reference: {error}") from error
     if not 0 < reference.size_bytes <= limits.MAX_STATE_BYTES:
         raise FrameRefused(
-            f"a snapshot claims {reference.size_bytes} bytes and "
-            f"{limits.MAX_STATE_BYTES} are allowed"
+            f"a snapshot announces {reference.size_bytes} bytes, but the limit is "
+            f"{limits.MAX_STATE_BYTES}"
         )
     return reference
 
@@ -210,8 +210,8 @@ def open_state(path: Path) -> tuple[StateHeader, Iterator[bytes]]:
         raise StorageCorrupt(f"{path.name} has no header ({error}). {REJOIN}") from error
     if header.version != _VERSION:
         raise StorageCorrupt(
-            f"{path.name} is of format {header.version} and this program reads {_VERSION}; nothing "
-            "was changed. Start it with the version that wrote it."
+            f"{path.name} has format {header.version}, but this version reads format {_VERSION}; "
+            "nothing was changed. Start the node with the version that wrote the file."
         )
     return header, frames
 
@@ -228,7 +228,7 @@ def _frames(path: Path) -> Iterator[bytes]:
                     return
     except (OSError, FrameRefused) as error:
         raise StorageCorrupt(f"{path.name} cannot be read: {error}. {REJOIN}") from error
-    raise StorageCorrupt(f"{path.name} is cut off. {REJOIN}")
+    raise StorageCorrupt(f"{path.name} is truncated. {REJOIN}")
 
 
 @contextmanager
@@ -237,7 +237,7 @@ def _doing(action: str, path: Path) -> Generator[None]:
         yield
     except OSError as error:
         raise StorageFailed(
-            f"cannot {action} {path.name}: {error.strerror or error}; the member stops. Check the "
+            f"cannot {action} {path.name}: {error.strerror or error}; the node stops. Check the "
             "disk and its free space, then start it again."
         ) from error
 
@@ -271,7 +271,7 @@ class MemberData:
         except FrameRefused as refusal:
             raise StorageCorrupt(f"{path.name}: {refusal}. {REJOIN}") from refusal
         if not path.exists() or path.stat().st_size != expected.size_bytes:
-            raise StorageCorrupt(f"{path.name} is missing or of another size. {REJOIN}")
+            raise StorageCorrupt(f"{path.name} is missing or has the wrong size. {REJOIN}")
         header, pieces = open_state(path)
         self.state.restore(pieces)
         self.applied_index = received.index

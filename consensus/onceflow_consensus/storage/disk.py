@@ -75,8 +75,8 @@ class OsDisk:
             os.close(self._lock_fd)
             os.close(self._directory_fd)
             raise StorageLocked(
-                f"{directory} is used by another process; two replicas on one log would destroy "
-                "it. Stop the other process or choose another directory."
+                f"{directory} is used by another process; two nodes that share a log would "
+                "corrupt it. Stop the other process or choose another directory."
             ) from error
         self._is_open = True
 
@@ -150,6 +150,6 @@ def _doing(action: str, name: str) -> Generator[None]:
         yield
     except OSError as error:
         raise StorageFailed(
-            f"cannot {action} {name}: {error.strerror or error}; what was not synced may be lost, "
-            "so the replica stops. Check the disk and its free space, then start the replica again."
+            f"cannot {action} {name}: {error.strerror or error}; unsynced writes may be lost, so "
+            "the node stops. Check the disk and its free space, then start the node again."
         ) from error

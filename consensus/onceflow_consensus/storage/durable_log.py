@@ -359,7 +359,7 @@ class DurableLog(HeldEntries):
         if not positions:
             return RaftSnapshot()
         if not has_log:
-            raise StorageCorrupt(f"there are snapshots and no log. {REJOIN}")
+            raise StorageCorrupt(f"the directory contains snapshots but no log. {REJOIN}")
         return self._snapshots.load(*positions[0])
 
     def _finish_install(self) -> None:
@@ -377,12 +377,12 @@ class DurableLog(HeldEntries):
     def _check_whole(self) -> None:
         if self.newest_snapshot.index < self.base.index:
             raise StorageCorrupt(
-                f"the log begins after {self.base.index} and the newest snapshot is of "
-                f"{self.newest_snapshot.index}: what lies between is missing. {REJOIN}"
+                f"the log begins after index {self.base.index}, but the newest snapshot is at "
+                f"index {self.newest_snapshot.index}: the entries in between are missing. {REJOIN}"
             )
         if self.hard_state != EMPTY_HARD_STATE and self.hard_state.commit_index > self.last_index:
             raise StorageCorrupt(
-                f"entries up to {self.hard_state.commit_index} were committed and the log ends "
+                f"entries up to {self.hard_state.commit_index} were committed, but the log ends "
                 f"at {self.last_index}. {REJOIN}"
             )
 
@@ -432,8 +432,8 @@ class LogWriter:
         self._thread.join(_JOIN_S)
         if self._thread.is_alive():
             raise StorageFailed(
-                f"the disk did not finish a write within {_JOIN_S} s; what was not acknowledged "
-                "may be lost. Check the disk before starting the replica again."
+                f"the disk did not finish a write within {_JOIN_S} s; unacknowledged writes may "
+                "be lost. Check the disk before starting the node again."
             )
 
     def _run(self) -> None:

@@ -125,16 +125,16 @@ def encode_batch(salt: bytes, sequence: int, payload: bytes) -> bytes:
 def read_batch(salt: bytes, data: bytes, offset: int) -> tuple[int, bytes]:
     """Return sequence and payload of the batch at ``offset``."""
     if offset + _BATCH.size > len(data):
-        raise DamagedError("a batch's header is cut off")
+        raise DamagedError("a batch's header is truncated")
     magic, checksum, length, _, sequence = cast(
         "tuple[bytes, int, int, int, int]", _BATCH.unpack_from(data, offset)
     )
     start = offset + _BATCH.size
     if magic != BATCH_MAGIC or start + length > len(data):
-        raise DamagedError("no batch begins here, or it is cut off")
+        raise DamagedError("no batch begins here, or it is truncated")
     payload = data[start : start + length]
     if checksum != crc32c(salt, data[offset + 8 : start], payload):
-        raise DamagedError(f"batch {sequence} does not have its checksum")
+        raise DamagedError(f"batch {sequence} failed its checksum")
     return sequence, payload
 
 
@@ -142,13 +142,13 @@ def read_records(payload: bytes) -> Iterator[Record]:
     offset = 0
     while offset < len(payload):
         if offset + _RECORD.size > len(payload):
-            raise DamagedError("a record's header is cut off")
+            raise DamagedError("a record's header is truncated")
         checksum, length, kind = cast("tuple[int, int, int]", _RECORD.unpack_from(payload, offset))
         end = offset + _RECORD.size + length
         if length > MAX_RECORD_BYTES or end > len(payload):
-            raise DamagedError("a record is cut off")
+            raise DamagedError("a record is truncated")
         if checksum != crc32c(payload[offset + 4 : end]):
-            raise DamagedError("a record does not have its checksum")
+            raise DamagedError("a record failed its checksum")
         yield _decode_record(kind, payload[offset + _RECORD.size : end])
         offset = end
 
@@ -164,10 +164,10 @@ def _decode_record(kind: int, body: bytes) -> Record:
             index, term, number = cast("tuple[int, int, int]", _BASE.unpack(body))
             return Base(index, term, BaseKind(number))
     except (struct.error, IndexError, ValueError) as error:
-        raise DamagedError(f"a record of kind {kind} has another form") from error
+        raise DamagedError(f"a record of kind {kind} is malformed") from error
     if kind == _CLOSED_KIND and not body:
         return Closed()
-    raise DamagedError(f"a record is of the unknown kind {kind}")
+    raise DamagedError(f"a record has the unknown kind {kind}")
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
@@ -195,4 +195,4 @@ def decode_configuration(data: bytes) -> Configuration:
             bool(fields["auto_leave"]),
         )
     except (ValueError, KeyError, TypeError) as error:
-        raise DamagedError("a configuration has another form") from error
+        raise DamagedError("a configuration is malformed") from error

@@ -42,9 +42,10 @@ SEGMENT_HEADER_BYTES = _HEADER.size
 _PREFIX, _SUFFIX = "log-", ".seg"
 
 REJOIN = (
-    "Do not delete or cut the files to get it started: what it had promised would be lost. Remove "
-    "this replica from the group, give it an empty directory and a new id, and add it as a "
-    "learner; it gets a snapshot."
+    "Do not delete or truncate the files to make the node start: it would lose votes and entries "
+    "that it has acknowledged. Remove this node from the cluster, give it an empty directory and "
+    "a new id, and add it as a learner; it then receives a snapshot. See "
+    "consensus/docs/operating.md."
 )
 """What an operator has to do with a damaged replica."""
 
@@ -86,8 +87,8 @@ def read_header(data: bytes) -> SegmentHeader | None:
         return None
     if version != FORMAT_VERSION:
         raise StorageUnknown(
-            f"the log is of format {version} and this program writes {FORMAT_VERSION}; nothing "
-            "was changed. Start it with the version that wrote it."
+            f"the log has format {version}, but this version writes format {FORMAT_VERSION}; "
+            "nothing was changed. Start the node with the version that wrote the log."
         )
     return SegmentHeader(number, first_sequence, salt)
 
@@ -154,7 +155,7 @@ def _read_batches(name: str, header: SegmentHeader, data: bytes) -> ReadSegment:
             torn_bytes = _torn_bytes(name, header, data, offset, damage)
             return ReadSegment(name, header, records, sequence, offset, torn_bytes)
         if found != sequence:
-            raise _corrupt(name, offset, f"batch {found} stands where {sequence} belongs")
+            raise _corrupt(name, offset, f"found batch {found} where batch {sequence} was expected")
         try:
             records.extend(read_records(payload))
         except DamagedError as damage:
@@ -175,7 +176,7 @@ def _torn_bytes(
         except DamagedError:
             candidate = data.find(BATCH_MAGIC, candidate + 1)
             continue
-        raise _corrupt(name, offset, f"{damage}, and batch {later} behind it is whole")
+        raise _corrupt(name, offset, f"{damage}, but the later batch {later} is intact")
     return written
 
 
@@ -237,7 +238,7 @@ def _name(index: int, term: int) -> str:
 
 def _read(data: bytes) -> tuple[bytes, bytes]:
     if len(data) < _SNAPSHOT_HEADER.size:
-        raise DamagedError("the header is cut off")
+        raise DamagedError("the header is truncated")
     magic, version, meta_bytes, meta_crc, state_bytes, state_crc, header_crc = cast(
         "tuple[bytes, int, int, int, int, int, int]", _SNAPSHOT_HEADER.unpack_from(data)
     )
@@ -246,11 +247,11 @@ def _read(data: bytes) -> tuple[bytes, bytes]:
         raise DamagedError("the header is damaged")
     if version != FORMAT_VERSION:
         raise StorageUnknown(
-            f"the snapshot is of format {version} and this program reads {FORMAT_VERSION}; "
-            "nothing was changed. Start it with the version that wrote it."
+            f"the snapshot has format {version}, but this version reads format {FORMAT_VERSION}; "
+            "nothing was changed. Start the node with the version that wrote the snapshot."
         )
     end = _SNAPSHOT_HEADER.size + meta_bytes
     meta, state = data[_SNAPSHOT_HEADER.size : end], data[end:]
     if crc32c(meta) != meta_crc or len(state) != state_bytes or crc32c(state) != state_crc:
-        raise DamagedError("the content does not have its checksum")
+        raise DamagedError("the content failed its checksum")
     return meta, state

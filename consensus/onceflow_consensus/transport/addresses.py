@@ -38,7 +38,9 @@ def parse_address(text: str) -> Address:
     host, colon, port = text.rpartition(":")
     is_number = port.isascii() and port.isdigit()
     if not colon or not host or not is_number or int(port) > _MAX_PORT:
-        raise InvalidOptions(f"{text!r} is no address; write host:port, such as 127.0.0.1:7400")
+        raise InvalidOptions(
+            f"{text!r} is not a valid address; use host:port, such as 127.0.0.1:7400"
+        )
     return Address(host.removeprefix("[").removesuffix("]"), int(port))
 
 
@@ -68,7 +70,7 @@ def decode_book(data: bytes) -> dict[PeerId, MemberAddresses]:
     try:
         book = _decode_book(data)
     except msgspec.DecodeError as error:
-        raise InvalidOptions(f"the addresses of members cannot be read: {error}") from error
+        raise InvalidOptions(f"the node addresses cannot be read: {error}") from error
     return {
         peer_id: MemberAddresses(parse_address(peer), parse_address(client))
         for peer_id, (peer, client) in book.items()
@@ -115,6 +117,6 @@ def _loaded(context: ssl.SSLContext, files: TlsFiles) -> ssl.SSLContext:
 def _refuse_encrypted() -> str:
     """Take the place of OpenSSL's question for a password, which a service would wait at."""
     raise InvalidOptions(
-        "the key of TLS is encrypted, and nobody is there to type its password; nothing was "
-        "started. Decrypt it with: openssl pkey -in KEY -out NEW_KEY"
+        "the TLS private key is encrypted, which is not supported; nothing was started. Decrypt "
+        "it with: openssl pkey -in KEY -out NEW_KEY"
     )

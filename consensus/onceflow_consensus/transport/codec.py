@@ -212,8 +212,8 @@ def _checked(decode: Callable[[bytes], T]) -> Callable[[bytes], T]:
             return decode(body)
         except msgspec.DecodeError as error:
             raise FrameRefused(
-                f"a message has another form ({error}); the connection is closed. Do both sides "
-                "run versions that understand each other?"
+                f"malformed message ({error}); the connection is closed. Check that both sides "
+                "run compatible versions."
             ) from error
 
     return checked
@@ -310,8 +310,8 @@ class Codec:
             return [self._unpacked(wire) for wire in _decode(body)]
         except (msgspec.DecodeError, IndexError, DamagedError) as error:
             raise FrameRefused(
-                f"a bundle of messages has another form ({error}); the connection is closed. Do "
-                "both peers run versions that understand each other?"
+                f"malformed bundle of messages ({error}); the connection is closed. Check that "
+                "both peers run compatible versions."
             ) from error
 
     def _unpacked(self, wire: _Wire) -> PeerMessage:

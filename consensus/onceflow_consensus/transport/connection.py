@@ -68,8 +68,8 @@ class FrameReader:
             length, checksum = cast("tuple[int, int]", _HEADER.unpack_from(data, offset))
             if length > self._limit_bytes:
                 raise FrameRefused(
-                    f"a frame claims {length} bytes and {self._limit_bytes} are allowed; the "
-                    "connection is closed, nothing of it was taken"
+                    f"a frame announces {length} bytes, but the limit is {self._limit_bytes}; the "
+                    "frame is discarded and the connection is closed"
                 )
             start = offset + HEADER_BYTES
             if available - start < length:
@@ -79,8 +79,8 @@ class FrameReader:
             body = data[start:offset]
             if crc32c(body) != checksum:
                 raise FrameRefused(
-                    f"a frame of {length} bytes does not have its checksum; the connection is "
-                    "closed, nothing of the frame was taken. What was sent is sent again."
+                    f"a frame of {length} bytes failed its checksum; the frame is discarded and "
+                    "the connection is closed. Its content will be sent again."
                 )
             bodies.append(body)
             self._limit_bytes = self._max_body_bytes

@@ -89,7 +89,9 @@ async def open_link(
 
     def closed(link: FrameLink, error: Exception | None) -> None:
         if not greeting.done():
-            greeting.set_exception(error or ConnectionResetError("closed before it was greeted"))
+            greeting.set_exception(
+                error or ConnectionResetError("connection closed during the handshake")
+            )
         on_closed(link, error)
 
     with ExitStack() as undone:
@@ -105,9 +107,11 @@ async def open_link(
             link.flush()
             answer = decode_answer(await greeting)
         if isinstance(answer, Refused):
-            raise RequestRefused(f"{address} says: {answer.detail}", answer.refusal.name)
+            raise RequestRefused(
+                f"{address} rejected the connection: {answer.detail}", answer.refusal.name
+            )
         if not isinstance(answer, Welcome):
-            raise FrameRefused(f"{address} greets with something else: {answer}")
+            raise FrameRefused(f"{address} sent an unexpected handshake response: {answer}")
         undone.pop_all()
         return link
 
@@ -156,7 +160,7 @@ class PeerLinks:
         """Return where a peer is reached."""
         peer = self._peers.get(peer_id)
         if peer is None:
-            raise ConnectionError(f"no address of member {peer_id} is known")
+            raise ConnectionError(f"the address of node {peer_id} is unknown")
         return peer.address
 
     def refusal_of(self, peer_id: PeerId) -> str:

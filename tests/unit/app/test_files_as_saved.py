@@ -27,7 +27,7 @@ SAVED = {
 }
 UNREADABLE = {
     "a code page": (lambda text: text.encode("cp1252"), "line 1 is not UTF-8"),
-    "UTF-16 without a mark": (lambda text: text.encode("utf-16-le"), "zero bytes"),
+    "UTF-16 without a mark": (lambda text: text.encode("utf-16-le"), "NUL bytes"),
     "half a character": (lambda text: text.encode("utf-16")[:-1], "is not UTF-16"),
 }
 
@@ -125,7 +125,7 @@ def test_a_key_with_a_password_is_refused_instead_of_asked_for(tmp_path):
     subprocess.run([*encrypt, certificates / "tls.key"], check=True, timeout=60)
     with pytest.raises(ConfigError, match=r"key .* is encrypted.*openssl pkey"):
         Protection("", certificate, key).context()
-    with pytest.raises(InvalidOptions, match=r"key .* is encrypted.*openssl pkey"):
+    with pytest.raises(InvalidOptions, match=r"key is encrypted.*openssl pkey"):
         server_context(TlsFiles(certificate, key, certificates / "ca.crt"))
 
 

@@ -214,7 +214,7 @@ def test_interval_beyond_the_record_bound_is_refused():
 
 
 def test_run_larger_than_the_bound_in_flight_is_refused():
-    with pytest.raises(ConfigError, match="no run would fit"):
+    with pytest.raises(ConfigError, match="run_records must not exceed in_flight_records"):
         load({"run_records": 11, "in_flight_records": 10})
 
 
@@ -346,7 +346,7 @@ def test_file_is_found_by_variable_then_by_name(tmp_path: Path):
     (tmp_path / "other.toml").touch()
     assert settings_file({}, tmp_path) == tmp_path / "onceflow.toml"
     assert settings_file({"ONCEFLOW_FILE": "other.toml"}, tmp_path) == tmp_path / "other.toml"
-    with pytest.raises(ConfigError, match=r"ONCEFLOW_FILE names missing\.toml"):
+    with pytest.raises(ConfigError, match=r"ONCEFLOW_FILE is set to missing\.toml"):
         settings_file({"ONCEFLOW_FILE": "missing.toml"}, tmp_path)
 
 
@@ -377,7 +377,7 @@ def test_numbers_of_librdkafka_are_what_was_written(option, given, read):
         ("socket.timeout.ms", 2**32 + 1000, "at most 2147483647"),
         ("socket.timeout.ms", "30s", "a number"),
         ("socket.timeout.ms", "nan", "at most"),
-        ("socket.timeout.ms", 0.5, "a whole number"),
+        ("socket.timeout.ms", 0.5, "an integer"),
     ],
 )
 def test_numbers_that_librdkafka_would_take_for_others_are_refused(option, given, why):

@@ -60,7 +60,7 @@ def raised_by(program):
         (ValueError("a \ud83c"), r"ValueError: a \ud83c"),
         (SilentError(), "shop.SilentError: <exception str() failed>"),
         (nested(1), "ExceptionGroup: some (1 sub-exception)\n  ValueError: no"),
-        (nested(3000), "ExceptionGroup: it cannot be shown"),
+        (nested(3000), "ExceptionGroup: <unprintable exception>"),
         (SyntaxError("odd", (1, 2, 3, 4)), "SyntaxError: "),  # newer Pythons can show it
         (raised_by("a b"), 'SyntaxError: invalid syntax\n  File "<unknown>", line 1\n    a b'),
     ],
@@ -117,7 +117,7 @@ def test_a_long_stack_has_its_first_and_its_last_calls(times, left_out):
 
 @pytest.mark.parametrize(
     ("error", "expected"),
-    [(ValueError("a \ud83c"), r"a \ud83c"), (SilentError(), "it does not say why")],
+    [(ValueError("a \ud83c"), r"a \ud83c"), (SilentError(), "<exception str() failed>")],
     ids=range(2),
 )
 def test_the_message_of_an_error_can_be_encoded(error, expected):

@@ -74,7 +74,7 @@ async def test_a_lost_session_is_told_to_all_and_numbers_begin_anew(commands, st
     with pytest.raises(SessionLost):
         commands.answered(1, [outcome(status)])
     for future in futures:
-        with pytest.raises(SessionLost, match="look at the state"):
+        with pytest.raises(SessionLost, match="check the state"):
             await future
     assert commands.session == 0
     commands.session = 8

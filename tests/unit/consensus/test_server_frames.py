@@ -85,7 +85,7 @@ def test_any_flipped_bit_of_a_frame_is_refused_or_makes_it_wait():
 
 
 def test_a_frame_that_claims_too_much_is_refused_before_it_is_kept():
-    with pytest.raises(FrameRefused, match="1001 bytes and 1000 are allowed"):
+    with pytest.raises(FrameRefused, match="1001 bytes, but the limit is 1000"):
         FrameReader(1000).feed(encode_frame(bytes(1001))[:HEADER_BYTES])
 
 

@@ -113,7 +113,7 @@ async def test_a_member_of_another_group_is_kept_out(tmp_path):
         await members.elect(1)
         await members.start(3, cluster_id="another")
         stranger = members.running[3]
-        await until(lambda: "another group" in stranger.links.refusal_of(1))
+        await until(lambda: "another cluster" in stranger.links.refusal_of(1))
         assert members.running[1].counters.connections_refused_total > 0
 
 
@@ -169,11 +169,11 @@ async def test_a_removed_id_is_not_given_out_again(tmp_path):
             gone = next(each for each in (1, 2, 3) if each != leading.options.peer_id)
             await client.ask(lambda number: ChangeMember(number, "r", gone))
             await members.stop(gone)
-            with pytest.raises(RequestRefused, match="give the new one another id"):
+            with pytest.raises(RequestRefused, match="give the new node another id"):
                 await client.ask(lambda number: ChangeMember(number, "v", gone, "h:1", "h:2"))
-            with pytest.raises(RequestRefused, match="is no address"):
+            with pytest.raises(RequestRefused, match="is not a valid address"):
                 await client.ask(lambda number: ChangeMember(number, "v", 9, "h:1"))
-            with pytest.raises(RequestRefused, match="is no operation"):
+            with pytest.raises(RequestRefused, match="unknown operation"):
                 await client.ask(lambda number: ChangeMember(number, "x", 9, "h:1", "h:2"))
             await client.submit(put(b"k", b"after"))
 
@@ -191,7 +191,7 @@ async def test_a_change_that_comes_too_early_is_repeated_and_one_that_never_fits
             await client.ask(lambda number: ChangeMember(number, "l", 2, "127.0.0.1:1", "h:2"))
             assert leading.counters.refused_overloaded_total == 1
             assert replica.status.configuration.peer_ids == {1, 2}
-            with pytest.raises(RequestRefused, match="does not fit the present members"):
+            with pytest.raises(RequestRefused, match="not valid for the current membership"):
                 await client.ask(lambda number: ChangeMember(number, "r", 1))
 
 
@@ -204,7 +204,7 @@ async def test_leadership_is_handed_over(tmp_path, engine):
             to = next(each for each in (1, 2, 3) if each != leading.options.peer_id)
             await client.ask(lambda number: Transfer(number, to))
             assert members.running[to].role is Role.LEADER
-            with pytest.raises(RequestRefused, match="no voter"):
+            with pytest.raises(RequestRefused, match="not a voter"):
                 await client.ask(lambda number: Transfer(number, 9))
             await client.submit(put(b"k", b"after"))
 
@@ -273,11 +273,11 @@ async def test_a_member_that_cannot_lead_is_named_and_the_group_works_on(tmp_pat
             transfer = asyncio.create_task(client.ask(lambda number: Transfer(number, deaf)))
             await until(lambda: missed)
             pass_timeout(leading)
-            with pytest.raises(RequestRefused, match=f"member {deaf} did not take over"):
+            with pytest.raises(RequestRefused, match=f"node {deaf} did not become the leader"):
                 await transfer
             await members.stop(gone)
             await until(lambda: gone not in leading.links.connected)
-            with pytest.raises(RequestRefused, match=f"member {gone} is not connected"):
+            with pytest.raises(RequestRefused, match=f"node {gone} is not connected"):
                 await client.ask(lambda number: Transfer(number, gone))
             await client.submit(put(b"k", b"after"))
 

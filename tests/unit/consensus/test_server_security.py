@@ -170,9 +170,9 @@ def test_tls_files_that_cannot_be_used_are_told(tmp_path):
 def test_options_that_cannot_work_are_refused(tmp_path):
     here = MemberAddresses(Address("h", 1), Address("h", 2))
     good = ServerOptions(1, "group", tmp_path, here, {1: here})
-    with pytest.raises(InvalidOptions, match="give the group a name"):
+    with pytest.raises(InvalidOptions, match="give the cluster a name"):
         replace(good, cluster_id="")
-    with pytest.raises(InvalidOptions, match="is not among the members"):
+    with pytest.raises(InvalidOptions, match="is not among the initial members"):
         replace(good, peer_id=2)
     assert "secret" not in repr(replace(good, client_token="secret"))
 

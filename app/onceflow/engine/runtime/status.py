@@ -19,6 +19,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from onceflow.coordinator.reaching import DEFAULT_CLUSTER, client_options
+from onceflow.decisions.succession import Stage
 from onceflow.engine.clients.context import wall_ms
 from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
 from onceflow.engine.records.input import HeldBy, Input
@@ -62,13 +63,23 @@ _SOON_S = 1.0
 
 _STABLE = "stable"
 
+_ROLES = {
+    Stage.SPEAKS: "active",
+    Stage.FINISHES: "draining",
+    Stage.FOLLOWS: "in shadow mode",
+    Stage.READY: "about to become active",
+    Stage.RESTS: "inactive",
+}
 
 _OF_TASKS = {
     TaskState.RUNNING: (PartitionState.RUNNING, ""),
-    TaskState.RESTORING: (PartitionState.RESTORING, "its tables are filled from their changelogs"),
+    TaskState.RESTORING: (
+        PartitionState.RESTORING,
+        "its state is being restored from the changelogs",
+    ),
     TaskState.TAKING_OVER: (
         PartitionState.TAKING_OVER,
-        "its last owner is fenced, or it is being claimed",
+        "the previous owner is being fenced, or the partition is being claimed",
     ),
 }
 
@@ -267,28 +278,37 @@ class StatusCollector(EndsWithEpoch):
     def _state(self, at: Input, of_task: TaskState) -> tuple[PartitionState, str]:
         """Return the state of a partition, and why it waits."""
         if at.is_refused:
-            return PartitionState.HELD, "a sink does not take its rows"
+            return PartitionState.HELD, "a sink is not accepting its rows"
         if at.retry is not None:
             return PartitionState.RETRYING, _why_it_is_tried_again(at)
         if at.held_by is HeldBy.SUSPECTS:
-            return PartitionState.RETRYING, "a record failed; records are tried one by one"
+            return (
+                PartitionState.RETRYING,
+                "a record failed; records are being retried one at a time",
+            )
         if at.partition in self._runtime.membership.incomplete:
-            return PartitionState.TAKING_OVER, "the other partitions of its task are still to come"
+            return (
+                PartitionState.TAKING_OVER,
+                "waiting for the other partitions of its task to be assigned",
+            )
         why = ""
         if at.held_by is HeldBy.TABLES:
             awaited = self._runtime.inflow.waits.awaited(at.partition)
             names = ", ".join([f"{each.topic}[{each.number}]" for each in awaited])
-            why = f"its records wait for a table that follows {names}"
+            why = f"waiting for a table materialized from {names}"
         elif at.held_by is HeldBy.PAUSED:
             names = ", ".join(sorted(self._runtime.inflow.paused))
             return PartitionState.HELD, f"paused by 'onceflow agent pause': {names}"
         elif at.held_by is HeldBy.SCHEMAS:
-            why = "its next record waits for its schema, which the registry has not sent yet"
+            why = "its next record is waiting for its schema from the Schema Registry"
         elif at.held_by is HeldBy.CALLS:
-            why = "its next record waits for a call ahead of its agent"
+            why = "its next record is waiting for an async I/O call (ahead=)"
         elif at.held_by is HeldBy.OTHER_VERSION:
             role = self._runtime.succession.role
-            why = f"this version {role.stage} beside {role.other}"
+            why = (
+                f"blue/green upgrade with {role.other}: this version is {_ROLES[role.stage]} "
+                f"(role '{role.stage}')"
+            )
         return (PartitionState.RUNNING, why) if why else _OF_TASKS[of_task]
 
     def _event_time_s(self, partition: Partition, task: TaskId) -> float | None:
@@ -354,11 +374,13 @@ class StatusCollector(EndsWithEpoch):
 def _why_it_is_tried_again(at: Input) -> str:
     """Return why a partition rests between two attempts."""
     if not at.failed or at.fails_since_ms is None:
-        return "a record failed and is tried again after a wait"
+        return "a record failed and will be retried after a backoff"
     (_, agent), tried = min(at.failed.items())
     since = datetime.fromtimestamp(at.fails_since_ms / 1000, UTC)
     times = "once" if tried == 1 else f"{tried} times"
-    return f"{agent} waits since {since:%H:%M:%S} UTC: its next record has failed {times}"
+    return (
+        f"{agent} has been retrying since {since:%H:%M:%S} UTC: its next record has failed {times}"
+    )
 
 
 def _worst_first(row: PartitionRow) -> tuple[bool, int, str, int]:

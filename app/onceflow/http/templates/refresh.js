@@ -39,7 +39,7 @@
     if (isLost) {
       const since = shown(Date.now() - answeredMs);
       lostFor.textContent = ` for ${since}`;
-      document.title = `✕ No answer for ${since} – ${title.slice(2)}`;
+      document.title = `✕ No response for ${since} – ${title.slice(2)}`;
     } else {
       document.title = title;
     }

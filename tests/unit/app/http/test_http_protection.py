@@ -88,7 +88,7 @@ def test_an_unprotected_address_is_refused_before_anything_listens():
     health = Health()
     board = Served(WorkerMetrics(), health, WorkerBoard(health))
     server = HttpServer(HttpAddress("0.0.0.0", 0, AddressOrigin.EXPLICIT), board)
-    with pytest.raises(ConfigError, match="nothing was consumed"):
+    with pytest.raises(ConfigError, match="no records were processed"):
         server.start()
     assert server.port == 0
 
@@ -168,7 +168,7 @@ def test_tls_is_spoken_with_the_files_of_the_settings():
     ("values", "message"),
     [
         ({"token": TOKEN, "token_file": "t"}, "both set"),
-        ({"tls_cert": "c"}, "belong together"),
+        ({"tls_cert": "c"}, "Set both or neither"),
         ({"token": "short"}, "at least 16 characters"),
         ({"token": "ä" * 20}, "ASCII"),
         ({"token_file": "absent"}, r"absent \(http_token_file\) cannot be read"),

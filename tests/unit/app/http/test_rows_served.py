@@ -102,7 +102,7 @@ def test_rows_need_a_setting_and_a_token_of_their_own(tmp_path: Path, answering:
         connection.close()
     file = tmp_path / "token"
     file.write_text(TOKEN)
-    with pytest.raises(ConfigError, match="has the token of the status page"):
+    with pytest.raises(ConfigError, match="the same token as the status page"):
         Protection.of(
             token=TOKEN, token_file=None, tls_cert=None, tls_key=None,
             exposure=HttpExposure.REFUSE, state_token_file=str(file),

@@ -130,11 +130,11 @@ def test_a_calm_worker_is_judged_good_and_troubles_come_worst_first():
     assert levels == sorted(levels, key=lambda level: level is not Level.BAD)
     said = " ".join(each.what for each in verdict.problems)
     for part in (
-        "2 partitions held back",
+        "2 partitions paused",
         "1 transaction in doubt",
-        "airline.airports: 1 record given up since 20",
-        "member",
-        "no worker reads 1 partition, such as weather[4]",
+        "airline.airports: 1 record dead-lettered since 20",
+        "coordinator node",
+        "no worker is assigned to 1 partition, such as weather[4]",
     ):
         assert part in said
     advice = " ".join(each.do for each in verdict.problems)
@@ -152,8 +152,8 @@ def test_all_failing_agents_are_shown_and_the_worst_named_at_the_top():
     problems = verdict_of(document).problems
     assert len(problems) == 3
     assert problems[0].what == (
-        "agent-4: 4 records given up since 2001-09-09 01:46:44 UTC, "
-        "the last one for KeyError: 'gate'"
+        "agent-4: 4 records dead-lettered since 2001-09-09 01:46:44 UTC; "
+        "last error: KeyError: 'gate'"
     )
     page = render(document)
     assert all(f'<td class="title">agent-{number}</td>' in page for number in range(5))
@@ -166,14 +166,14 @@ def test_a_worker_whose_kafka_is_away_is_not_called_good():
     assert (bad.level, note.level) == (Level.BAD, Level.NOTE)
     assert "for 9 s" in bad.what
     assert note.do == "no broker answered"
-    assert "Kafka does not tell: no broker answered" in render(board.document())
+    assert "could not be queried: no broker answered" in render(board.document())
 
 
 def test_a_member_shows_its_term_its_leader_and_who_led():
     page = render(leading_member().document())
     assert read(page).sections == ["members", "leader-changes", "in-doubt"]
     assert verdict_of(leading_member().document()).level is Level.GOOD
-    for part in ('id="term">14<', 'id="leader">member 2<', 'id="commit_index">182,344<', "nobody"):
+    for part in ('id="term">14<', 'id="leader">node 2<', 'id="commit_index">182,344<', ">none<"):
         assert part in page
 
 
@@ -181,7 +181,7 @@ def test_a_member_that_starts_says_so():
     view = MemberView(MemberIdentity("payments", "2", "raft", "0.1.0"), max_lag_entries=10)
     document = view.document()
     assert document.member is None
-    assert "The member starts" in render(document)
+    assert "This node is starting" in render(document)
     assert [each.what for each in verdict_of(document).problems] == ["starting"]
 
 

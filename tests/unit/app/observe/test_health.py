@@ -83,7 +83,7 @@ def test_one_task_that_does_not_run_keeps_the_worker_from_being_ready(
     assert not verdict.ok
     (reason,) = verdict.document["reasons"]
     assert reason["what"] == "task 4_1"
-    assert reason["why"] == f"{state.value} for 3.0 s, 120 changelog records remain"
+    assert reason["why"] == f"{state.value} for 3.0 s, changelog records remaining: 120"
     assert reason["do"]
     assert health.live().ok
 

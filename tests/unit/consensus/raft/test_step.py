@@ -50,7 +50,7 @@ def test_every_kind_but_those_of_local_threads_is_handled_by_some_role():
 
 @pytest.mark.parametrize("kind", [K.HUP, K.BEAT, K.CHECK_QUORUM, K.UNREACHABLE, K.SNAP_STATUS])
 def test_local_events_are_not_taken_from_the_network(new_replica, kind):
-    with pytest.raises(MessageRefused, match="only for a replica's own use"):
+    with pytest.raises(MessageRefused, match="internal to a node"):
         new_replica().node.step(Message(kind, 1, 2))
 
 
@@ -71,7 +71,7 @@ def test_answers_of_strangers_are_refused(new_replica):
 )
 def test_entries_that_do_not_follow_one_another_are_refused(new_replica, sent):
     replica = new_replica()
-    with pytest.raises(MessageRefused, match="do not follow"):
+    with pytest.raises(MessageRefused, match="not contiguous"):
         replica.receive(K.APP, 2, term=1, entries=sent)
     assert replica.state.log.last_index == 0
 

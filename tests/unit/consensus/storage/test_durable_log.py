@@ -227,7 +227,7 @@ def test_failures_of_the_real_disk_say_what_to_do(tmp_path):
         lambda: disk.rename("absent", "other"),
         lambda: disk.create("no/such/directory", 1),
     ):
-        with pytest.raises(StorageFailed, match="the replica stops"):
+        with pytest.raises(StorageFailed, match="the node stops"):
             action()
     disk.remove("absent")
     disk.close()
@@ -332,9 +332,9 @@ def with_batch(payload, sequence):
 
 
 def test_a_whole_batch_out_of_sequence_or_with_damaged_records_is_refused():
-    with pytest.raises(StorageCorrupt, match="batch 9 stands where 5 belongs"):
+    with pytest.raises(StorageCorrupt, match="found batch 9 where batch 5 was expected"):
         DurableLog(with_batch(encode_record(Closed()), 9), 4096)
-    with pytest.raises(StorageCorrupt, match="cut off"):
+    with pytest.raises(StorageCorrupt, match="truncated"):
         DurableLog(with_batch(b"no record", 5), 4096)
     with pytest.raises(StorageCorrupt, match="entries are missing"):
         DurableLog(with_batch(encode_record(Entry(2, 9)), 5), 4096)

@@ -84,7 +84,7 @@ async def test_a_call_holds_only_its_partition_and_no_epoch(tmp_path):
         assert 'onceflow_calls_running{agent="decide"} 1.0' in metrics
         assert f'{"onceflow_call_duration_seconds"}_count{{agent="decide"}} 2.0' in metrics
         why = {row.partition: row.why for row in runtime.status._partitions()}
-        assert why == {0: "its next record waits for a call ahead of its agent", 1: ""}
+        assert why == {0: "its next record is waiting for an async I/O call (ahead=)", 1: ""}
         turn.set()
         await driver.settle()
         assert sorted(values(driver)) == [["behind", 1], ["other", 1], ["slow", 1]]
@@ -286,7 +286,9 @@ async def test_effects_in_the_function_are_refused(tmp_path, does):
     seen = app.Table("seen")
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed(orders, 1)
-        with pytest.raises(WorkerFailed, match=f"code 2: .*ahead= {does}.*do that in the agent"):
+        with pytest.raises(
+            WorkerFailed, match=f"code 2: .*ahead= function {does}.*it in the agent"
+        ):
             await driver.settle()
 
 
@@ -333,7 +335,9 @@ async def test_reading_a_table_in_the_function_is_refused_whatever_its_kind(tmp_
     seen = make(app)
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed(orders, 1)
-        with pytest.raises(ConfigError, match=r"code 2: .*ahead= reads table seen.*in the agent"):
+        with pytest.raises(
+            ConfigError, match=r"code 2: .*ahead= function reads table seen.*in the agent"
+        ):
             await driver.settle()
 
 
@@ -510,8 +514,8 @@ async def test_the_function_runs_in_unit_tests_of_agents():
     ("reads", "message"),
     [
         (lambda stream: stream.batches(), r"batches\(\) cannot be combined with .* or ahead="),
-        (lambda stream: stream.group_by(len, name="n"), r"group_by\(\) sends records on"),
-        (lambda stream: stream.through("other"), r"through\(\) sends records on"),
+        (lambda stream: stream.group_by(len, name="n"), r"group_by\(\) cannot be combined"),
+        (lambda stream: stream.through("other"), r"through\(\) cannot be combined"),
     ],
 )
 async def test_what_would_lose_the_results_is_refused(tmp_path, reads, message):
@@ -533,7 +537,7 @@ async def test_a_channel_in_memory_is_refused(tmp_path):
         async for _ in stream:
             pass
 
-    with pytest.raises(WorkerFailed, match="ahead= needs a topic"):
+    with pytest.raises(WorkerFailed, match=r"ahead= .* needs a Kafka topic"):
         async with TopologyDriver(app, tmp_path):
             pass
 
@@ -558,14 +562,14 @@ class Model:
 @pytest.mark.parametrize(
     ("function", "agent", "message"),
     [
-        (two, {}, "it is called with one argument"),
-        (generator, {}, "return it"),
-        (blocking, {}, "it is no `async def`"),
-        ("rate", {}, "it is no `async def`"),
-        (tenfold, {"at_once": 0}, "from 1 on"),
-        (tenfold, {"batch": 0}, "from 1 on"),
-        (tenfold, {"in_order": "topic"}, "in_order='topic' is unknown"),
-        (tenfold, {"call_bound_s": 0}, "is no time"),
+        (two, {}, "must take one argument"),
+        (generator, {}, "use return instead of yield"),
+        (blocking, {}, "must be an `async def`"),
+        ("rate", {}, "must be an `async def`"),
+        (tenfold, {"at_once": 0}, "must be at least 1"),
+        (tenfold, {"batch": 0}, "must be at least 1"),
+        (tenfold, {"in_order": "topic"}, "unknown in_order='topic'"),
+        (tenfold, {"call_bound_s": 0}, "must be a positive number"),
     ],
 )
 def test_what_cannot_be_called_is_refused_at_once(function, agent, message):

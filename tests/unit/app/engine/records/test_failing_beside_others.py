@@ -92,8 +92,8 @@ async def test_an_agent_waits_for_its_service_as_long_as_it_is_away(tmp_path):
         await driver.feed("orders", 7, key="ann", partition=0)
         await until(lambda: app.added == [7])
         runtime.measure()
-        [why] = [row.why for row in runtime.status._partitions() if "waits since" in row.why]
-        assert "fail waits since" in why
+        [why] = [row.why for row in runtime.status._partitions() if "retrying since" in row.why]
+        assert "fail has been retrying since" in why
         away[0] = False
         await driver.settle()
         assert sorted(int(record.value) for record in driver.outputs("copies")) == [*range(CLICKS)]

@@ -97,7 +97,7 @@ async def test_a_record_waits_for_its_time_or_as_long_as_it_may(tmp_path, caplog
         metrics = app.transport.runtime.metrics.exposition().decode()
         assert 'onceflow_records_waiting{topic="a-orders"} 2.0' in metrics
         shown = {row.topic: row.why for row in app.transport.runtime.status._partitions()}
-        why = "its records wait for a table that follows b-changes[0]"
+        why = "waiting for a table materialized from b-changes[0]"
         assert shown == {"a-orders": why, "b-changes": ""}
         watch = app.transport.runtime.standstill
         watch._look_at_lines({Partition("b-changes", 0): 17})
@@ -190,16 +190,16 @@ async def test_what_cannot_be_waited_for_is_refused(tmp_path):
 
     for number, (arguments, message) in enumerate(
         {
-            ("free",): "after= takes tables that follow a topic",
-            ("shared",): "or a GlobalTable",
+            ("free",): "after= accepts only tables that follow a topic",
+            ("shared",): "A GlobalTable is not accepted",
             ("prices", "changes"): "sends to changes, which that table follows",
-            ("prices", "elsewhere", None): "wait=None is no time",
-            ("prices", "elsewhere", -1): "wait=-1 is no time",
+            ("prices", "elsewhere", None): "wait=None is not a valid duration",
+            ("prices", "elsewhere", -1): "wait=-1 is not a valid duration",
         }.items()
     ):
         with pytest.raises(WorkerFailed, match=message):
             async with TopologyDriver(app_with(*arguments), tmp_path / str(number)):
                 pass
-    with pytest.raises(WorkerFailed, match="these topics have 3 and 2 partitions"):
+    with pytest.raises(WorkerFailed, match="partition counts 3 and 2"):
         async with TopologyDriver(app_with("prices", partitions=3), tmp_path / "counts"):
             pass
