@@ -161,7 +161,7 @@ def test_stopping_leaves_the_record_first_for_the_next_start(program):
     send(running, [*VALUES[:3], "poison", *VALUES[3:]])
     worker = running.start("w", POISON_JSON="poison", ONCEFLOW_ON_ERROR="stop")
     assert worker.wait() != 0
-    assert "comes first at the next start" in worker.tail()
+    assert "processed first after a restart" in worker.tail()
     running.start("w")
     assert outputs(running, len(VALUES) + 1) == expected([*VALUES[:3], "poison", *VALUES[3:]])
 
@@ -194,8 +194,8 @@ def test_a_record_that_kills_its_process_ends_by_policy_although_nobody_saw_an_e
         worker = running.start("w", ONCEFLOW_ON_RETRIES_EXHAUSTED="stop", **environ)
         ends.append(worker.wait())
     assert len(ends) == 4, running.tails()
-    assert "killed the process on" in worker.tail()
-    assert "comes first at the next start" in worker.tail()
+    assert "crashed the worker on" in worker.tail()
+    assert "processed first after a restart" in worker.tail()
     running.start("w", ONCEFLOW_ON_RETRIES_EXHAUSTED="dead_letter", **environ)
     assert outputs(running, len(VALUES)) == expected(VALUES)
     [(value, headers)] = dead_letters(running)

@@ -1,4 +1,4 @@
-"""Keys that name their schemas: where they go, and what tables and joins make of them."""
+"""Keys that contain a Schema Registry id: where they go, and what tables and joins make of them."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ async def test_a_foreign_key_cannot_name_a_schema(schema_registry, unique, tmp_p
         async for _ in stream:
             pass
 
-    with pytest.raises(WorkerFailed, match="name their schemas"):
+    with pytest.raises(WorkerFailed, match="contain a Schema Registry id"):
         await TopologyDriver(app, tmp_path).__aenter__()
 
 
@@ -111,7 +111,7 @@ async def test_an_application_may_have_a_codec_of_the_same_name(unique, tmp_path
 def test_a_send_that_cannot_wait_for_the_registry_is_refused(unique):
     app = onceflow.App(unique("app"), schema_registry="http://registry:8081")
     orders = app.topic(unique("orders"), value_serializer="avro")
-    with pytest.raises(ConfigError, match=r"send_soon\(\) cannot wait"):
+    with pytest.raises(ConfigError, match=r"send_soon\(\) \(which cannot wait"):
         orders.send_soon(value={"customer": "ann"})
 
 
@@ -122,7 +122,7 @@ async def test_a_table_takes_no_schemas_and_leaves_those_of_topics_alone(unique,
     for given in ({"schema": faust.Schema(value_serializer="avro")}, {"value_type": Order}):
         app = onceflow.App(unique("app"), schema_registry="mock://tests")
         app.Table("latest", **given)
-        with pytest.raises(WorkerFailed, match="Tables have none"):
+        with pytest.raises(WorkerFailed, match="Tables do not support these serializers"):
             await TopologyDriver(app, tmp_path).__aenter__()
     shared = faust.Schema(value_type=bytes, value_serializer="raw")
     table = app.Table("other", schema=shared)

@@ -33,7 +33,7 @@ def test_a_full_disk_stops_the_worker_and_leaves_a_prefix(tmp_path):
     found = run_load("full", path)
     assert found["error"] == "StorageFailed"
     assert found["exit_code"] == 1
-    assert "Free space" in found["text"]
+    assert "Free disk space" in found["text"]
     store = open_store(path, now_ms=1_000 + found["applied"] * EPOCH_MS)
     assert store.rebuild_reasons == {}
     positions = {store.changelog_position(table) or 0 for table in TABLES}

@@ -62,7 +62,7 @@ def remade(end, partitions=2):
 
 COMPACTED = {"cleanup.policy": "compact"}
 CHANGES = {
-    "source made again": (remade("-in"), 4, "was deleted and made again"),
+    "source made again": (remade("-in"), 4, "was deleted and recreated"),
     "partitions of the source": (
         lambda shop: shop.add_partitions(shop.source, 4),
         4,
@@ -75,18 +75,18 @@ CHANGES = {
     ),
 }
 MORE_CHANGES = {
-    "changelog made again": (remade("totals-changelog"), 4, "was deleted and made again"),
+    "changelog made again": (remade("totals-changelog"), 4, "was deleted and recreated"),
     "topic of group_by() made again": (
         remade("tens-repartition"),
         4,
-        "was deleted and made again",
+        "was deleted and recreated",
     ),
-    "positions made again": (remade("positions", 1), 1, "Start the worker again"),
-    "source deleted": (lambda shop: shop.delete(shop.source), 4, "was deleted, and"),
+    "positions made again": (remade("positions", 1), 1, "Restart the worker"),
+    "source deleted": (lambda shop: shop.delete(shop.source), 4, "was deleted, but"),
     "changelog deleted": (
         lambda shop: shop.delete(shop.named("totals-changelog")),
         4,
-        "was deleted, and",
+        "was deleted, but",
     ),
     "partitions of a changelog": (
         lambda shop: shop.add_partitions(shop.named("totals-changelog"), 4),

@@ -54,7 +54,7 @@ def test_a_program_that_reads_another_topic_does_not_write_into_the_same_table(p
     first = former.start("w")
     assert work(former, first, "former") == b"1"
     second = later.start("w")
-    assert (second.wait(), "Another program" in second.log()) == (2, True), second.tail()
+    assert (second.wait(), "Another application" in second.log()) == (2, True), second.tail()
     assert first.stop() == 0
 
     # Stopped in order, the former version leaves its rows to the next one.

@@ -122,5 +122,5 @@ def test_a_large_value_takes_no_others_into_its_row():
 
 
 def test_a_history_of_no_time_is_refused():
-    with pytest.raises(ConfigError, match="has no versions"):
+    with pytest.raises(ConfigError, match="would retain no versions"):
         History(0)

@@ -140,8 +140,9 @@ class TopologyDriver:
         app, runtime = self._app, self._runtime
         if runtime.inbox.is_running:
             raise ConfigError(
-                f"The app {app.conf.id} was started before, and Faust's apps do not start again. "
-                "Make the app in a function, and a new one in each test."
+                f"The app {app.conf.id} was already started, and a Faust app cannot start again. "
+                "Create the app in a function, and call that function in each test. See "
+                "app/docs/testing.md."
             )
         # Declarations in a module may have bound these to the event loop of the import.
         app.loop = app.topics.loop = None
@@ -232,7 +233,7 @@ class TopologyDriver:
         """Keep the first error with which the worker would have left its process."""
         if self._failure is None:
             failed = _RefusedError if isinstance(error, ConfigError) else WorkerFailed
-            self._failure = failed(f"The worker left with exit code {exit_code}: {error}")
+            self._failure = failed(f"The worker stopped with exit code {exit_code}: {error}")
             self._failure.exit_code = exit_code
             self._failure.__cause__ = error
 
@@ -347,7 +348,7 @@ class TopologyDriver:
             TimeoutError: Processing took longer than `settle_s`.
         """
         if seconds < 0:
-            raise ConfigError(f"Time cannot be advanced by {seconds} s: it does not go back.")
+            raise ConfigError(f"Time cannot be advanced by {seconds} s: it can only move forward.")
         clocks, before = self._runtime.tasks.clocks, list[TaskClock]()
         moves_windows = seconds * 1000 >= self._runtime.settings.idle_after_ms
         await self._commit_epoch()  # from here on every partition is known to be quiet
@@ -497,8 +498,8 @@ class TopologyDriver:
         left = [f"{p.topic}[{p.number}]: {records}" for p, records in sorted(behind.items())]
         return (
             f"Not everything was processed and committed within {self._settle_s} s. Records left: "
-            f"{', '.join(left) or 'none'}. Look for an agent that waits, a list that take() has "
-            "not filled, or a record that is retried without end."
+            f"{', '.join(left) or 'none'}. Check for an agent that is blocked, a take() that is "
+            "waiting for more records, or a record that is retried forever."
         )
 
     # -- output --

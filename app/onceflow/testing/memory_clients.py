@@ -308,13 +308,16 @@ class MemoryAdmin:
         del replication_factor
         for other in {each.topic for each in self._log.all_partitions()} - {name}:
             if other.replace(".", "_") == name.replace(".", "_"):
-                raise NameRefused(f"Kafka makes no topic {name} beside {other}. Rename one.")
+                raise NameRefused(
+                    f"Kafka cannot create the topic {name} because its name collides with {other}. "
+                    "Rename one of them."
+                )
         topic = self._log.create(name, partition_count, config or {})
         if topic.partition_count != partition_count:
             raise TopologyError(
-                f"Topic {name} exists with {topic.partition_count} partitions, but "
-                f"{partition_count} are needed. Nothing was changed. On Kafka the worker would not "
-                "start either: give both the same number, or use another topic."
+                f"Topic {name} has a partition count of {topic.partition_count}, but the app needs "
+                f"{partition_count}. Nothing was changed. The worker would not start on a real "
+                "Kafka cluster either: use the same partition count for both, or use another topic."
             )
         return topic
 

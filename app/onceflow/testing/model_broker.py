@@ -110,7 +110,10 @@ class ModelBroker:
         transaction = self._open(producer)
         fresh = self.membership(membership.member) == membership
         if not fresh and not all(self._kept_since(membership, partition) for partition in offsets):
-            raise TransactionAborted("the membership is stale: abort, wait for the rebalance")
+            raise TransactionAborted(
+                "the consumer group generation is stale: abort the transaction and wait for the "
+                "rebalance"
+            )
         transaction.pending.update(offsets)
 
     def _kept_since(self, membership: Membership, partition: Partition) -> bool:
@@ -128,7 +131,9 @@ class ModelBroker:
             Fenced: a later producer of the same id exists.
         """
         if self.is_fenced(producer):
-            raise Fenced("a later producer of this transactional id exists: read the markers")
+            raise Fenced(
+                "fenced by a newer producer with this transactional id: read the commit markers"
+            )
         transaction = self.transactions.pop(producer.transactional_id, None)
         if transaction is not None and commits:
             self.records.extend(transaction.records)
@@ -144,7 +149,9 @@ class ModelBroker:
 
     def _open(self, producer: Producer) -> Transaction:
         if self.is_fenced(producer):
-            raise Fenced("a later producer of this transactional id exists: read the markers")
+            raise Fenced(
+                "fenced by a newer producer with this transactional id: read the commit markers"
+            )
         return self.transactions.setdefault(producer.transactional_id, Transaction())
 
     # Offsets.

@@ -109,10 +109,14 @@ class OutboxContract:
     def test_rows_and_progress_become_visible_with_the_commit(self, target: TargetSystem) -> None:
         sink = self._opened(target)
         sink.write([_run(target, sink, 0, [1, 2])])
-        _equal(target.visible(), [], "what is not committed is not visible")
+        _equal(target.visible(), [], "rows must not be visible before commit()")
         sink.commit()
-        _equal(target.visible(), [1, 2], "what is committed is")
-        _equal(dict(sink.progress()), {0: Progress(_TOPIC, 2)}, "and the progress with it")
+        _equal(target.visible(), [1, 2], "rows must be visible after commit()")
+        _equal(
+            dict(sink.progress()),
+            {0: Progress(_TOPIC, 2)},
+            "progress must be committed with the rows",
+        )
 
     def test_what_was_not_committed_is_rolled_back_by_the_next_write(
         self, target: TargetSystem
@@ -121,11 +125,15 @@ class OutboxContract:
         sink.write([_run(target, sink, 0, [1])])
         sink.write([_run(target, sink, 0, [2])])
         sink.commit()
-        _equal(target.visible(), [2], "the first write left nothing")
+        _equal(target.visible(), [2], "write() must roll back an earlier uncommitted write")
         sink.write([_run(target, sink, 1, [3], expected=1)])
         sink.close()
         again = self._opened(target)
-        _equal(dict(again.progress()), {0: Progress(_TOPIC, 1)}, "nor one of a process that ended")
+        _equal(
+            dict(again.progress()),
+            {0: Progress(_TOPIC, 1)},
+            "close() must discard an uncommitted write",
+        )
 
     def test_a_run_is_applied_once(self, target: TargetSystem) -> None:
         first, second = self._opened(target), self._opened(target)
@@ -135,7 +143,9 @@ class OutboxContract:
             _raises(ProgressMoved, sink.write, [run])
         _apply(second, _run(target, second, 2, [3], expected=2))
         _raises(ProgressMoved, first.write, [_run(target, first, 2, [3, 4], expected=2)])
-        _equal(target.visible(), [1, 2, 3], "who is late applies nothing")
+        _equal(
+            target.visible(), [1, 2, 3], "a run that was already applied must not be applied again"
+        )
 
     def test_progress_that_another_topic_left_lets_nothing_pass(self, target: TargetSystem) -> None:
         sink = self._opened(target)
@@ -143,7 +153,11 @@ class OutboxContract:
         other = _run(target, sink, 1, [2], expected=1, topic_id="topic-2")
         _raises(ProgressMoved, sink.write, [other])
         _raises(ProgressMoved, sink.write, [_run(target, sink, 1, [2])])
-        _equal(target.visible(), [1], "nothing is applied on another topic's progress")
+        _equal(
+            target.visible(),
+            [1],
+            "a run that does not match the stored progress must not be applied",
+        )
 
     def test_runs_of_several_partitions_are_applied_all_or_none(self, target: TargetSystem) -> None:
         sink = self._opened(target)
@@ -152,42 +166,54 @@ class OutboxContract:
         sink.commit()
         further = _run(target, sink, 1, [3], expected=1)
         _raises(ProgressMoved, sink.write, [further, two])
-        _equal(target.visible(), [1, 2], "one that is moved keeps the others back")
+        _equal(
+            target.visible(), [1, 2], "ProgressMoved in one partition must roll back all partitions"
+        )
         _apply(sink, further)
-        _equal(target.visible(), [1, 2, 3], "until they are tried again")
+        _equal(target.visible(), [1, 2, 3], "the other partitions must be applied on a retry")
 
     def test_sinks_of_other_names_have_a_progress_of_their_own(self, target: TargetSystem) -> None:
         sink, other = self._opened(target), self._opened(target, "other")
         _apply(sink, _run(target, sink, 0, [1]))
-        _equal(dict(other.progress()), {}, "the other one has applied nothing")
+        _equal(dict(other.progress()), {}, "a sink with another name must have its own progress")
         _apply(other, _run(target, other, 0, [2]))
-        _equal(target.visible(), [1, 2], "both write")
+        _equal(target.visible(), [1, 2], "both sinks must write their rows")
 
     def test_the_target_keeps_its_identity(self, target: TargetSystem) -> None:
         sinks = [target.sink(), target.sink(), target.sink("other")]
         with ThreadPoolExecutor(len(sinks)) as pool:
             identities = set(pool.map(_open, sinks, [target] * len(sinks)))
-        _equal(len(identities), 1, "whoever opens it first")
-        _equal({_open(target.sink(), target)}, identities, "and later")
+        _equal(len(identities), 1, "concurrent open() calls must return the same identity")
+        _equal(
+            {_open(target.sink(), target)},
+            identities,
+            "a later open() must return the same identity",
+        )
 
     def test_a_refused_row_leaves_nothing_and_is_named(self, target: TargetSystem) -> None:
         sink = self._opened(target)
         rows = [target.row(1), target.refused(2), target.row(3)]
         run = _run_of(sink, 0, rows)
         refusal = _raises(RowsRefused, lambda: _apply(sink, run))
-        _equal(refusal.culprit in {1, None}, True, "it is named, or nobody is")
-        _equal(target.visible(), [], "nothing was applied")
-        _equal(len(sink.progress()), 0, "and no progress made")
+        _equal(
+            refusal.culprit in {1, None}, True, "culprit must be the rejected row's index, or None"
+        )
+        _equal(target.visible(), [], "no rows may be written after RowsRefused")
+        _equal(len(sink.progress()), 0, "progress must not advance after RowsRefused")
         _apply(sink, run.part(range(1)))
         aside = run.part(range(1, 2))
         _apply(sink, aside.kept_aside("why"))
         _apply(sink, run.part(range(2, 3)))
-        _equal(target.visible(), [1, 3], "the others are applied")
+        _equal(target.visible(), [1, 3], "the rows that were not rejected must be written")
         [told] = sink.untold({0, 1})
-        _equal((told.place, told.error), ((_TOPIC, 0, 1), "why"), "it is kept aside")
-        _equal(told.message, run.messages[1], "as it was")
+        _equal(
+            (told.place, told.error),
+            ((_TOPIC, 0, 1), "why"),
+            "untold() must return the rejected row's location and error",
+        )
+        _equal(told.message, run.messages[1], "untold() must return the rejected message unchanged")
         sink.told([told])
-        _equal(sink.untold({0, 1}), [], "and told once")
+        _equal(sink.untold({0, 1}), [], "untold() must not return a row after told()")
 
     def test_no_message_is_refused_and_a_later_one_left_to_who_can_read_it(
         self, target: TargetSystem
@@ -199,12 +225,16 @@ class OutboxContract:
             replace(run, messages=[first, each, last]) for each in (b"nonsense", LATER_MESSAGE)
         )
         refusal = _raises(RowsRefused, sink.write, [nonsense])
-        _equal(refusal.culprit in {1, None}, True, "it is named, or nobody is")
+        _equal(
+            refusal.culprit in {1, None},
+            True,
+            "culprit must be the invalid message's index, or None",
+        )
         _apply(other, run.part(range(1)))
-        _equal(target.visible(), [1], "and nothing is held up")
+        _equal(target.visible(), [1], "RowsRefused must not block other writers")
         _raises(LaterVersion, sink.write, [later.part(range(1, 3))])
         _apply(other, run.part(range(1, 2)))
-        _equal(target.visible(), [1, 2], "nor here")
+        _equal(target.visible(), [1, 2], "LaterVersion must not block other writers")
 
     def test_refused_rows_of_other_partitions_do_not_stand_before_ours(
         self, target: TargetSystem
@@ -215,9 +245,19 @@ class OutboxContract:
         ]
         sink.write([run.kept_aside("why") for run in rows])
         sink.commit()
-        _equal([each.number for each in sink.untold({others})], [others], "ours alone")
-        _equal(len(sink.untold(set(range(others)))), others, "those of the others")
-        _equal(sink.untold(set()), [], "of nobody")
+        _equal(
+            [each.number for each in sink.untold({others})],
+            [others],
+            "untold() must return only rows of the requested partitions",
+        )
+        _equal(
+            len(sink.untold(set(range(others)))),
+            others,
+            "untold() must return the rows of all requested partitions",
+        )
+        _equal(
+            sink.untold(set()), [], "untold() must return nothing for an empty set of partitions"
+        )
 
     def test_a_value_that_is_no_row_is_refused_at_once(self, target: TargetSystem) -> None:
         sink = self._opened(target)
@@ -246,8 +286,8 @@ class OutboxContract:
 
         with ThreadPoolExecutor(2) as pool:
             applied = list(pool.map(apply_all, range(2)))
-        _equal(target.visible(), list(range(1, runs + 1)), "each row once")
-        _equal(sum(applied), runs, "and each was applied by one of them")
+        _equal(target.visible(), list(range(1, runs + 1)), "each row must be written exactly once")
+        _equal(sum(applied), runs, "each run must be applied by exactly one writer")
 
     def test_broken_connections_lose_and_double_nothing(self, target: TargetSystem) -> None:
         sink = self._opened(target)
@@ -255,9 +295,13 @@ class OutboxContract:
             breaks = iter((target.break_connections,))
             deadline_s = time.monotonic() + _PATIENCE_S
             while not _is_applied(target, sink, number, next(breaks, _leave)):
-                _equal(time.monotonic() < deadline_s, True, "the target answers again")
+                _equal(
+                    time.monotonic() < deadline_s,
+                    True,
+                    "the sink must reconnect after its connections break",
+                )
                 time.sleep(_PAUSE_S)
-        _equal(target.visible(), list(range(1, 7)), "each row once")
+        _equal(target.visible(), list(range(1, 7)), "each row must be written exactly once")
 
 
 def _is_applied(
@@ -322,7 +366,7 @@ def _apply(sink: OutboxSink, run: OutboxRun) -> None:
 
 def _equal(found: object, wanted: object, line: str) -> None:
     if found != wanted:
-        raise AssertionError(f"{line}: {found!r} instead of {wanted!r}")
+        raise AssertionError(f"{line}: expected {wanted!r}, found {found!r}")
 
 
 def _raises(kind: type[E], call: Callable[..., object], *arguments: object) -> E:
@@ -330,4 +374,4 @@ def _raises(kind: type[E], call: Callable[..., object], *arguments: object) -> E
         call(*arguments)
     except kind as error:
         return error
-    raise AssertionError(f"{kind.__name__} was to be raised")
+    raise AssertionError(f"expected {kind.__name__} to be raised")

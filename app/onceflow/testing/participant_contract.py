@@ -103,39 +103,57 @@ class _Branches:
     def test_rows_are_visible_from_the_commit_on(self, system: ForeignSystem) -> None:
         with _Worker(system) as worker:
             worker.prepare(1, 1, 2)
-            _equal(system.visible(), [], "prepared rows are not visible")
-            _equal(worker.sink.branches(), [worker.branch(1)], "a prepared branch is listed")
-            _equal(worker.row(), None, "the marker row commits with the rows")
-            _equal(worker.finish(1), FinishOutcome.DONE, "a prepared branch commits")
-            _equal(system.visible(), [1, 2], "committed rows are visible")
-            _equal(worker.sink.branches(), [], "a committed branch is listed no more")
+            _equal(system.visible(), [], "prepared rows must not be visible")
+            _equal(
+                worker.sink.branches(), [worker.branch(1)], "branches() must list a prepared branch"
+            )
+            _equal(worker.row(), None, "the marker row must not be visible before the commit")
+            _equal(
+                worker.finish(1),
+                FinishOutcome.DONE,
+                "commit() of a prepared branch must return DONE",
+            )
+            _equal(system.visible(), [1, 2], "committed rows must be visible")
+            _equal(worker.sink.branches(), [], "branches() must not list a committed branch")
             shown = MarkerRow(CommitEpoch(1), Standing.ACTIVE)
-            _equal(worker.row(), shown, "the marker row tells")
+            _equal(worker.row(), shown, "the marker row must show the committed epoch")
 
     def test_an_epoch_without_rows_writes_its_marker_row(self, system: ForeignSystem) -> None:
         with _Worker(system) as worker:
             worker.prepare(3)
             worker.finish(3)
-            _equal(worker.row(), MarkerRow(CommitEpoch(3), Standing.ACTIVE), "a row without rows")
-            _equal(system.visible(), [], "nothing else is written")
+            _equal(
+                worker.row(),
+                MarkerRow(CommitEpoch(3), Standing.ACTIVE),
+                "an epoch without rows must still write its marker row",
+            )
+            _equal(system.visible(), [], "an epoch without rows must write no other rows")
 
     def test_a_branch_commits_once_however_often_it_is_asked(self, system: ForeignSystem) -> None:
         with _Worker(system) as worker:
             worker.prepare(1, 1)
             outcomes = [worker.finish(1) for _ in range(3)]
-            _equal(set(outcomes), {FinishOutcome.DONE}, "the marker row proves the commit")
-            _equal(system.visible(), [1], "and nothing is doubled")
+            _equal(set(outcomes), {FinishOutcome.DONE}, "a repeated commit() must return DONE")
+            _equal(system.visible(), [1], "a repeated commit() must not duplicate rows")
 
     def test_a_branch_that_never_was_is_missing(self, system: ForeignSystem) -> None:
         with _Worker(system) as worker:
-            _equal(worker.finish(1), FinishOutcome.MISSING, "absence alone is no proof of commit")
+            _equal(
+                worker.finish(1),
+                FinishOutcome.MISSING,
+                "a branch that was never prepared must be MISSING",
+            )
             worker.prepare(2, 2)
             worker.sink.roll_back(worker.branch(2))
-            _equal(worker.finish(2), FinishOutcome.MISSING, "a branch rolled back is missing")
+            _equal(worker.finish(2), FinishOutcome.MISSING, "a rolled-back branch must be MISSING")
             worker.prepare(3, 3)
             worker.finish(3)
-            _equal(worker.finish(1), FinishOutcome.MISSING, "another epoch's row is no proof")
-            _equal(system.visible(), [3], "and nothing is written by asking")
+            _equal(
+                worker.finish(1),
+                FinishOutcome.MISSING,
+                "the marker row of another epoch must not count as a commit",
+            )
+            _equal(system.visible(), [3], "commit() of a missing branch must write nothing")
 
     def test_a_branch_rolled_back_leaves_nothing(self, system: ForeignSystem) -> None:
         with _Worker(system) as worker:
@@ -143,10 +161,10 @@ class _Branches:
             worker.prepare(2, 1)
             for _ in range(2):
                 worker.sink.roll_back(worker.branch(2))
-            _equal(worker.sink.branches(), [], "it is listed no more")
+            _equal(worker.sink.branches(), [], "branches() must not list a rolled-back branch")
             worker.prepare(3, 1)
             worker.finish(3)
-            _equal(system.visible(), [1], "the same rows go in with the next epoch")
+            _equal(system.visible(), [1], "rolled-back rows must be writable in the next epoch")
 
     def test_rows_of_many_yields_all_arrive(self, system: ForeignSystem) -> None:
         with _Worker(system) as worker:
@@ -154,7 +172,9 @@ class _Branches:
                 first = 200 * commit_epoch
                 worker.prepare(commit_epoch, *range(first, first + 200))
                 worker.finish(commit_epoch)
-            _equal(system.visible(), list(range(200, 1_200)), "all rows, once")
+            _equal(
+                system.visible(), list(range(200, 1_200)), "each row must be written exactly once"
+            )
 
     def test_only_own_branches_are_listed(self, system: ForeignSystem) -> None:
         with _Worker(system) as worker, _Worker(system, name="other") as other:
@@ -165,24 +185,48 @@ class _Branches:
                 foreign.prepare(3, 3)
                 second.prepare(4, 4)
                 mine = sorted([worker.branch(1), second.branch(4)])
-                _equal(sorted(worker.sink.branches()), mine, "of our scope and name, all of them")
-                _equal(other.sink.branches(), [other.branch(2)], "another name has its own")
+                _equal(
+                    sorted(worker.sink.branches()),
+                    mine,
+                    "branches() must list exactly the branches of its scope and name",
+                )
+                _equal(
+                    other.sink.branches(),
+                    [other.branch(2)],
+                    "a sink with another name must list only its own branches",
+                )
                 for each, commit_epoch in ((foreign, 3), (other, 2), (worker, 1), (second, 4)):
                     each.finish(commit_epoch)
-            _equal(system.visible(), [1, 2, 3, 4], "all of them commit")
+            _equal(system.visible(), [1, 2, 3, 4], "all branches must commit")
 
     def test_another_process_finishes_what_one_prepared(self, system: ForeignSystem) -> None:
         with _Worker(system) as worker, _Worker(system, incarnation="heir") as heir:
             worker.prepare(1, 1)
-            _equal(heir.sink.commit(worker.branch(1)), FinishOutcome.DONE, "while it lives")
-            _equal(worker.finish(1), FinishOutcome.DONE, "of which the owner learns")
+            _equal(
+                heir.sink.commit(worker.branch(1)),
+                FinishOutcome.DONE,
+                "another worker must be able to commit while the owner is connected",
+            )
+            _equal(
+                worker.finish(1),
+                FinishOutcome.DONE,
+                "the owner's commit() must then return DONE too",
+            )
             worker.prepare(2, 2)
             worker.sink.close()
             heir.sink.roll_back(worker.branch(2))
-            _equal(heir.sink.branches(), [], "when it is gone")
+            _equal(
+                heir.sink.branches(),
+                [],
+                "another worker must be able to roll back after the owner has closed",
+            )
             seen = heir.sink.marker_row(worker.incarnation)
-            _equal(seen, MarkerRow(CommitEpoch(1), Standing.ACTIVE), "a row is seen by all")
-            _equal(system.visible(), [1], "one committed, one not")
+            _equal(
+                seen,
+                MarkerRow(CommitEpoch(1), Standing.ACTIVE),
+                "the marker row must be visible to other workers",
+            )
+            _equal(system.visible(), [1], "only the committed branch's rows may be visible")
 
 
 class _Breakage:
@@ -192,12 +236,28 @@ class _Breakage:
         with _Worker(system) as worker:
             worker.prepare(1, 1)
             system.break_connections()
-            _equal(worker.patient(worker.sink.branches), [worker.branch(1)], "without connections")
+            _equal(
+                worker.patient(worker.sink.branches),
+                [worker.branch(1)],
+                "a prepared branch must survive broken connections",
+            )
             system.restart()
-            _equal(worker.patient(worker.sink.branches), [worker.branch(1)], "after a restart")
-            _equal(worker.patient(lambda: worker.finish(1)), FinishOutcome.DONE, "and commit")
+            _equal(
+                worker.patient(worker.sink.branches),
+                [worker.branch(1)],
+                "a prepared branch must survive a restart",
+            )
+            _equal(
+                worker.patient(lambda: worker.finish(1)),
+                FinishOutcome.DONE,
+                "the branch must commit after a restart",
+            )
             system.restart()
-            _equal(worker.patient(lambda: worker.finish(1)), FinishOutcome.DONE, "and it is proved")
+            _equal(
+                worker.patient(lambda: worker.finish(1)),
+                FinishOutcome.DONE,
+                "a repeated commit() must return DONE after a restart",
+            )
             _equal(system.visible(), [1], "durably")
 
     def test_each_call_connects_again_by_itself(self, system: ForeignSystem) -> None:
@@ -216,8 +276,12 @@ class _Breakage:
             worker.prepare(2, 2)
             system.break_connections()
             worker.sink.close()
-            _equal(worker.patient(lambda: worker.finish(2)), FinishOutcome.DONE, "after close too")
-            _equal(system.visible(), [1, 2], "all rows, once")
+            _equal(
+                worker.patient(lambda: worker.finish(2)),
+                FinishOutcome.DONE,
+                "commit() must reconnect after close()",
+            )
+            _equal(system.visible(), [1, 2], "each row must be written exactly once")
 
     def test_a_broken_prepare_is_whole_or_absent(self, system: ForeignSystem) -> None:
         with _Worker(system) as worker, _Worker(system, incarnation="heir") as heir:
@@ -228,14 +292,22 @@ class _Breakage:
                     is_prepared = worker.tries(lambda n=number, r=rows: worker.prepare(n, *r))
                 listed = worker.patient(heir.sink.branches)
                 if is_prepared:
-                    _equal(listed, [worker.branch(number)], "what returned is durable")
+                    _equal(
+                        listed,
+                        [worker.branch(number)],
+                        "a branch must be durable once prepare() has returned",
+                    )
                 if listed and number % 2:
                     worker.patient(lambda n=number: heir.sink.commit(worker.branch(n)))
                     kept += rows
                 else:
                     worker.patient(lambda n=number: worker.sink.roll_back(worker.branch(n)))
-                _equal(worker.patient(heir.sink.branches), [], "a branch rolled back stays away")
-                _equal(system.visible(), kept, "rows of an epoch are there all or none")
+                _equal(
+                    worker.patient(heir.sink.branches),
+                    [],
+                    "a committed or rolled-back branch must not reappear",
+                )
+                _equal(system.visible(), kept, "the rows of an epoch must be committed atomically")
 
     def test_a_broken_commit_is_told_truly(self, system: ForeignSystem) -> None:
         with _Worker(system) as worker:
@@ -244,8 +316,14 @@ class _Breakage:
                 with _breaking(system, moment_ms):
                     worker.tries(lambda n=number: worker.finish(n))
                 outcome = worker.patient(lambda n=number: worker.finish(n))
-                _equal(outcome, FinishOutcome.DONE, "whatever became of the first try")
-            _equal(system.visible(), list(range(1, len(_MOMENTS_MS) + 1)), "once each")
+                _equal(
+                    outcome, FinishOutcome.DONE, "retrying an interrupted commit() must return DONE"
+                )
+            _equal(
+                system.visible(),
+                list(range(1, len(_MOMENTS_MS) + 1)),
+                "each row must be written exactly once",
+            )
 
 
 class _Raising:
@@ -258,19 +336,27 @@ class _Raising:
             for _ in range(2):
                 heir.sink.raise_marker(late.incarnation)
             raised = MarkerRow(CommitEpoch(4), Standing.RAISED)
-            _equal(late.row(), raised, "the proof of commit is kept")
+            _equal(late.row(), raised, "raise_marker() must keep the last committed epoch")
             late.is_superseded(5)
-            _equal(late.finish(4), FinishOutcome.DONE, "and still proves")
+            _equal(
+                late.finish(4),
+                FinishOutcome.DONE,
+                "a commit from before raise_marker() must still be DONE",
+            )
             heir.prepare(1, 1)
             heir.finish(1)
-            _equal(system.visible(), [1, 4], "others go on")
+            _equal(system.visible(), [1, 4], "raise_marker() must not affect other workers")
 
     def test_a_raise_comes_before_the_first_branch_too(self, system: ForeignSystem) -> None:
         with _Worker(system) as late, _Worker(system, incarnation="heir") as heir:
             heir.sink.raise_marker(late.incarnation)
-            _equal(late.row(), MarkerRow(CommitEpoch(0), Standing.RAISED), "raised, none committed")
+            _equal(
+                late.row(),
+                MarkerRow(CommitEpoch(0), Standing.RAISED),
+                "raise_marker() must create a missing marker row, with epoch 0",
+            )
             late.is_superseded(1)
-            _equal(heir.sink.branches(), [], "nothing was prepared")
+            _equal(heir.sink.branches(), [], "a fenced worker must not prepare a branch")
 
     def test_an_epoch_is_prepared_in_order_only(self, system: ForeignSystem) -> None:
         with _Worker(system) as worker:
@@ -278,18 +364,30 @@ class _Raising:
             worker.finish(2)
             for stale in (1, 2):
                 worker.is_superseded(stale)
-            _equal(system.visible(), [2], "a repeated epoch doubles nothing")
+            _equal(system.visible(), [2], "a repeated epoch must not duplicate rows")
 
     def test_a_prepared_branch_outlives_a_raise(self, system: ForeignSystem) -> None:
         with _Worker(system) as worker, _Worker(system, incarnation="heir") as heir:
             worker.prepare(1, 1)
             # Some systems cannot raise while a branch holds the row; then they say so.
             heir.tries(lambda: heir.sink.raise_marker(worker.incarnation))
-            _equal(heir.sink.branches(), [worker.branch(1)], "it is there still")
-            _equal(heir.sink.commit(worker.branch(1)), FinishOutcome.DONE, "and can be finished")
+            _equal(
+                heir.sink.branches(),
+                [worker.branch(1)],
+                "a prepared branch must survive raise_marker()",
+            )
+            _equal(
+                heir.sink.commit(worker.branch(1)),
+                FinishOutcome.DONE,
+                "the branch must commit after raise_marker()",
+            )
             heir.sink.raise_marker(worker.incarnation)
-            _equal(worker.row(), MarkerRow(CommitEpoch(1), Standing.RAISED), "then it is raised")
-            _equal(system.visible(), [1], "its rows are there")
+            _equal(
+                worker.row(),
+                MarkerRow(CommitEpoch(1), Standing.RAISED),
+                "raise_marker() must succeed after the commit",
+            )
+            _equal(system.visible(), [1], "the branch's rows must be visible")
 
     def test_a_raise_against_a_running_worker_is_final(self, system: ForeignSystem) -> None:
         with _Worker(system) as late, _Worker(system, incarnation="heir") as heir:
@@ -314,9 +412,13 @@ class _Raising:
                 left = heir.patient(heir.sink.branches)
                 for branch in left:
                     heir.patient(lambda each=branch: heir.sink.roll_back(each))
-                _equal(type(running.exception(_PATIENCE_S)), Superseded, "the worker is told")
-            _equal(heir.sink.branches(), [], "and prepares nothing behind our back")
-            _equal(system.visible(), [], "nothing became visible")
+                _equal(
+                    type(running.exception(_PATIENCE_S)),
+                    Superseded,
+                    "the fenced worker must get Superseded",
+                )
+            _equal(heir.sink.branches(), [], "the fenced worker must leave no prepared branch")
+            _equal(system.visible(), [], "no rows of the fenced worker may be visible")
 
 
 class _Rows:
@@ -334,7 +436,7 @@ class _Rows:
             for finished in [pool.submit(run, number) for number in (1, 2)]:
                 finished.result(_PATIENCE_S)
         expected = [1_000 * number + k for number in (1, 2) for k in range(10, 60)]
-        _equal(system.visible(), expected, "all rows of both")
+        _equal(system.visible(), expected, "the rows of both workers must be written")
 
     def test_a_row_refused_for_its_data_leaves_nothing(self, system: ForeignSystem) -> None:
         bad = system.refused(2)
@@ -346,26 +448,32 @@ class _Rows:
             try:
                 worker.sink.prepare(worker.branch(1), rows)
             except RowsRefused as refused:
-                _equal(refused.culprit in {1, None}, True, "the culprit is told, or nobody is")
+                _equal(
+                    refused.culprit in {1, None},
+                    True,
+                    "culprit must be the rejected row's index, or None",
+                )
             else:
-                raise AssertionError("the row was meant to be refused, and it was prepared")
-            _equal(worker.sink.branches(), [], "nothing is prepared")
+                raise AssertionError("prepare() must raise RowsRefused for an invalid row")
+            _equal(worker.sink.branches(), [], "nothing may be prepared after RowsRefused")
             worker.prepare(2, 1, 3)
             worker.finish(2)
-            _equal(system.visible(), [1, 3], "without it the rows go in")
+            _equal(system.visible(), [1, 3], "the valid rows must commit without the rejected row")
 
     def test_what_cannot_be_a_row_is_refused_when_it_is_yielded(
         self, system: ForeignSystem
     ) -> None:
         with _Worker(system) as worker:
             encoded = worker.sink.encode([system.row(1), system.row(2)])
-            _equal(encoded.rows, 2, "rows are counted")
-            _equal(encoded.size_bytes > 0, True, "and have a size")
+            _equal(encoded.rows, 2, "encode() must count the rows")
+            _equal(encoded.size_bytes > 0, True, "encode() must report a positive size")
             try:
                 worker.sink.encode(object())
             except SerializationError:
                 return
-            raise AssertionError("an object without fields was taken for a row")
+            raise AssertionError(
+                "encode() must raise SerializationError for an object without fields"
+            )
 
 
 class ParticipantContract(_Branches, _Breakage, _Raising, _Rows):
@@ -429,7 +537,9 @@ class _Worker:
             self.prepare(commit_epoch, commit_epoch)
         except Superseded:
             return
-        raise AssertionError(f"epoch {commit_epoch} was prepared, and must not be any more")
+        raise AssertionError(
+            f"prepare() of epoch {commit_epoch} must raise Superseded, but succeeded"
+        )
 
     def tries(self, call: Callable[[], object]) -> bool:
         """Call once; return False if the system was unavailable."""

@@ -151,8 +151,8 @@ class Agent(faust.Agent):
             policies = [policy.value for policy in OnError]
             if error_policy not in policies:
                 raise ConfigError(
-                    f"on_error={error_policy!r} of an agent is unknown. Nothing was consumed. "
-                    f"Use one of {', '.join(policies)}."
+                    f"Unknown on_error={error_policy!r} for an agent. No records were processed. "
+                    f"Use one of {', '.join(policies)}. See app/docs/error-handling.md."
                 )
             self.policy = OnError(error_policy)
         for name, value in {
@@ -161,8 +161,8 @@ class Agent(faust.Agent):
         }.items():
             if value is not None and (type(value) is not int or value < 0):
                 raise ConfigError(
-                    f"{name}={value!r} of an agent is no whole number from 0 on. Nothing was "
-                    "consumed."
+                    f"Invalid {name}={value!r} for an agent. No records were processed. Use an "
+                    "integer of 0 or more."
                 )
         self.retries_max, self.retry_backoff_ms = retries_max, retry_backoff_ms
         self.participants: list[Participant] = []
@@ -246,8 +246,8 @@ class Agent(faust.Agent):
     async def _prepare_actor(self, aref: ActorRef, beacon: NodeT) -> ActorRef:
         if (self.participants or self.outbox_sinks) and isinstance(aref, Awaitable):
             raise ConfigError(
-                f"Agent {self.name} has sinks, but yields nothing to them. Nothing was consumed. "
-                "Yield the rows, or take the sinks away."
+                f"Agent {self.name} has sinks but does not yield any values. No records were "
+                "processed. Yield the rows from the agent, or remove sink=."
             )
         return await super()._prepare_actor(aref, beacon)
 
@@ -279,9 +279,9 @@ class Agent(faust.Agent):
         """Let the function ``ahead`` be called for the records of this worker."""
         if not isinstance(self.channel, Topic):
             raise ConfigError(
-                f"Agent {self.name}: ahead= needs a topic, and {self.channel} is none: its values "
-                "are not read again after a crash. Nothing was consumed. Await the function in the "
-                "agent."
+                f"Agent {self.name}: ahead= (async I/O) needs a Kafka topic, but {self.channel} is "
+                "not a topic, so its values cannot be read again after a crash. No records were "
+                "processed. Remove ahead= and await the function inside the agent."
             )
         calls.unwrap = self._maybe_unwrap_reply_request
         calls.add(self.name, cast("Ahead", self.ahead), self.channel)
@@ -321,8 +321,9 @@ class Agent(faust.Agent):
             if not _is_cancelled():
                 # The agent awaited something that was cancelled elsewhere. Its record is not done.
                 failure = ProcessingError(
-                    f"agent {self.name} awaited something that was cancelled ({error!r}); its "
-                    "record is replayed. Catch CancelledError where that is expected."
+                    f"agent {self.name} awaited something that was cancelled ({error!r}); the "
+                    "record will be reprocessed. If the cancellation is expected, catch "
+                    "CancelledError around that await."
                 )
                 failure.__cause__ = error
                 await self._report(aref, failure, aborts)
@@ -481,8 +482,8 @@ class Agent(faust.Agent):
         log.error(
             LogEvent.RECORD_FAILED,
             agent=self.name,
-            error=f"{len(left)} actors of an aborted attempt do not end when they are cancelled; "
-            "they are left behind. Let CancelledError pass in the agent",
+            error="agent instances of an aborted transaction ignored cancellation and were "
+            f"abandoned ({len(left)} still running). Do not suppress CancelledError in the agent",
         )
 
     async def ask(
@@ -611,7 +612,7 @@ class Agent(faust.Agent):
             )
         except ConfigError as error:  # the program has not chosen this topic
             refused = SerializationError(
-                f"The record asks for a reply that cannot be sent: {error}"
+                f"The record requests a reply, but the reply cannot be sent: {error}"
             )
             refused.is_lasting = True
             raise refused from error
@@ -675,19 +676,22 @@ class Agent(faust.Agent):
         if current_record() is None or not sender.produced.get(self._get_strtopic(self.channel)):
             return
         raise OutsideRecord(
-            f"The present epoch has sent to {self.channel}, and what is written behind its open "
-            "transaction cannot be read before its commit, which waits for this record. Nothing "
-            "was asked. The record is replayed alone, which helps unless it sends to that agent "
-            "itself before it asks; let another topic carry either."
+            "ask() would never get a reply: the current transaction has already written to "
+            f"{self.channel}, so the request could not be read until that transaction commits, and "
+            "the commit waits for this record. The request was not sent. The record will be "
+            "retried in a transaction of its own. That succeeds unless the record itself sends to "
+            "that agent before it calls ask(); in that case, use separate topics for the send and "
+            "the request."
         )
 
     def _refuse_wait(self, operation: str, delivery: str) -> None:
         if delivery == "exactly_once" and current_record() is not None:
             raise OutsideRecord(
                 f"{operation}() inside an agent would wait for its own transaction: the request "
-                "becomes visible only when the record that waits for the reply is committed. "
-                "Nothing was sent. Use cast() or send() and read the answer from a topic, or "
-                "ask(..., delivery='at_least_once'), which sends outside the transaction."
+                "becomes visible only after the record that is waiting for the reply has been "
+                "committed. Nothing was sent. Use cast() or send() and read the reply from a "
+                "topic, or use ask(..., delivery='at_least_once'), which sends outside the "
+                "transaction."
             )
 
 

@@ -39,8 +39,8 @@ def write_rows(table: Table, sinks: Any) -> None:
     callback, app, name = table.callback_function, cast("Any", table.app), f"{table.name}-rows"
     if callback is None or inspect.iscoroutinefunction(callback):
         raise ConfigError(
-            f"Table {table.name}: sink= takes the rows that {table.callback} yields, and it yields "
-            "none. Nothing was consumed. Yield the rows there, or leave sink= out."
+            f"Table {table.name} has sink=, but its callback {table.callback} does not yield any "
+            "rows. No records were processed. Yield the rows from the callback, or remove sink=."
         )
     rows = app.topic(
         f"{app.conf.id}-{table.name}{ROWS_SUFFIX}",
@@ -561,7 +561,7 @@ def broker_of(broker: Any) -> Any:
         return f"onceflow://{rest}"
     if scheme != "onceflow":
         raise ConfigError(
-            f"The broker URL {redact_text(text)!r} is none of Kafka. Nothing was consumed. Use "
-            "onceflow://host:port."
+            f"The broker URL {redact_text(text)!r} is not a Kafka URL. No records were processed. "
+            "Use onceflow://host:port."
         )
     return text

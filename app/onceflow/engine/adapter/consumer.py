@@ -43,9 +43,10 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 _NO_SEEK = (
-    "Seeking is refused: an input position is committed together with its effects, so moving it "
-    "by hand would lose or double them. Nothing was changed. To process again from an earlier "
-    "offset use another application id, or reset the group's offsets while no worker runs."
+    "Seeking is not supported: input offsets are committed together with state and output, so "
+    "moving them by hand would lose or duplicate results. Nothing was changed. To reprocess from "
+    "an earlier offset, use a new application id, or stop all workers and reset the offsets with "
+    "'onceflow reset'. See app/docs/backfills.md."
 )
 
 

@@ -87,27 +87,31 @@ USED_BY_FAUST = frozenset(
 """Settings that mean the same as in Faust and are read from ``app.conf``."""
 
 WITHOUT_EFFECT: Mapping[str, str] = {
-    "broker_api_version": "librdkafka finds the brokers' version itself",
-    "consumer_api_version": "librdkafka finds the brokers' version itself",
-    "producer_api_version": "librdkafka finds the brokers' version itself",
-    "broker_commit_livelock_soft_timeout": "an epoch that does not end is aborted by its bounds",
-    "broker_rebalance_timeout": "a rebalance is bounded by revoke_bound_s and max.poll.interval.ms",
-    "broker_request_timeout": "each request has a bound of its own",
-    "producer_acks": "an acknowledged record must survive the loss of a broker, so it is all",
-    "producer_request_timeout": "no record outlives its transaction",
-    "producer_threaded": "the client library sends on threads of its own",
-    "recovery_consistency_check": "a store is trusted or rebuilt by rules that cannot be left out",
-    "store": "state is always in RocksDB, never ahead of Kafka",
-    "stream_ack_cancelled_tasks": "a record is finished when the agent asks for the next one",
-    "stream_ack_exceptions": "a record on which an agent raises goes to on_error",
-    "stream_buffer_maxsize": "in_flight_records and in_flight_bytes bound what is read ahead",
-    "stream_publish_on_commit": "all sends of an epoch commit with its offsets",
-    "stream_recovery_delay": "processing begins when the state is restored",
-    "stream_wait_empty": "a worker always finishes and commits what was begun, within a bound",
-    "table_cleanup_interval": "windows expire by event time, a bounded number in each epoch",
-    "table_key_index_size": "keys are read from the store",
-    "table_standby_replicas": "there are no standby copies; a moved table is restored",
-    "tabledir": "the stores lie in datadir, beside Faust's own, which are left untouched",
+    "broker_api_version": "librdkafka negotiates API versions with the brokers",
+    "consumer_api_version": "librdkafka negotiates API versions with the brokers",
+    "producer_api_version": "librdkafka negotiates API versions with the brokers",
+    "broker_commit_livelock_soft_timeout": "onceflow's own timeouts abort a stuck transaction",
+    "broker_rebalance_timeout": "revoke_bound_s and max.poll.interval.ms limit a rebalance",
+    "broker_request_timeout": "each kind of request has its own timeout",
+    "producer_acks": "acks is always 'all', so that acknowledged records survive the loss of a "
+    "broker",
+    "producer_request_timeout": "the transaction timeout limits the delivery of a record",
+    "producer_threaded": "librdkafka always sends from its own threads",
+    "recovery_consistency_check": "state stores are always validated, and rebuilt if necessary",
+    "store": "state is always stored in RocksDB, and is never ahead of what Kafka has committed",
+    "stream_ack_cancelled_tasks": "a record counts as processed only when the agent asks for the "
+    "next one",
+    "stream_ack_exceptions": "on_error decides what happens to a record on which an agent raises",
+    "stream_buffer_maxsize": "in_flight_records and in_flight_bytes limit prefetching",
+    "stream_publish_on_commit": "sends are always committed together with the input offsets",
+    "stream_recovery_delay": "processing starts as soon as the state is restored",
+    "stream_wait_empty": "a worker always drains and commits the records in flight, within a "
+    "timeout",
+    "table_cleanup_interval": "windows expire by event time, a limited number per commit",
+    "table_key_index_size": "keys are read from the state store",
+    "table_standby_replicas": "there are no standby replicas; a new owner restores state from the "
+    "changelog",
+    "tabledir": "state stores are always below datadir; Faust's own stores are left untouched",
 }
 """Settings that are allowed but have no effect, each with the reason."""
 
@@ -202,15 +206,17 @@ def translated(app: AppT) -> dict[str, object]:
     policies = [policy.value for policy in ResetPolicy]
     if conf.consumer_auto_offset_reset not in (None, *policies):
         raise ConfigError(
-            f"consumer_auto_offset_reset={conf.consumer_auto_offset_reset!r} is not known. Nothing "
-            f"was consumed. Use one of {', '.join(policies)}: where a partition starts that has no "
-            "committed offset. A committed offset that Kafka lost always stops the worker."
+            f"Unknown consumer_auto_offset_reset={conf.consumer_auto_offset_reset!r}. No records "
+            f"were processed. Use one of {', '.join(policies)}. The setting applies only to "
+            "partitions without a committed offset; if Kafka has lost a committed offset, the "
+            "worker always stops."
         )
     if is_explicit(app, "producer_partitioner"):
         raise ConfigError(
-            "producer_partitioner is set. A key would land on another partition than its state, so "
-            "tables would count it twice over. Nothing was consumed. Leave it out, or give the "
-            "partition with each send: topic.send(..., partition=n)."
+            "producer_partitioner is not supported: a key could be sent to a different partition "
+            "than the one that holds its state, and tables would then have two separate entries "
+            "for it. No records were processed. Remove the setting, or pass the partition with "
+            "each send: topic.send(..., partition=n)."
         )
     return arguments
 
@@ -218,7 +224,7 @@ def translated(app: AppT) -> dict[str, object]:
 def named_by_the_app(app: AppT, message: str) -> str:
     """Return a hint which Faust settings caused the settings in an error message, or ""."""
     found = [
-        f"{becomes.name} is what the app sets as {name}."
+        f"{becomes.name} comes from the app's Faust setting {name}."
         for name, becomes in HONOURED.items()
         if becomes.name in message and is_explicit(app, name)
     ]
@@ -231,9 +237,9 @@ def without_effect(app: AppT) -> dict[str, str]:
     sensors = {app.monitor, *cast("Any", app).sensors}
     for name in sorted({type(each).__name__ for each in sensors if type(each) is not Monitor}):
         found[name] = (
-            "this sensor hears of the records of agents that get them one by one, of rebalances "
-            "and web requests, and of no tables or commits; these are measured in /metrics of the "
-            "status page (ONCEFLOW_HTTP)"
+            "this sensor receives events only for rebalances, web requests and agents that read "
+            "single records, not for tables or commits; for those, use the metrics at /metrics on "
+            "the status page's port (ONCEFLOW_HTTP)"
         )
     return found
 
@@ -250,11 +256,11 @@ def check_classes(app: AppT) -> None:
     named = [f"{name}={given[name]}" for name in PARTS if given.get(name) is not None]
     if named:
         raise ConfigError(
-            f"The app sets {', '.join(named)}: the engine has its own, on which exactly-once "
-            "depends. Nothing was consumed. Leave the setting out; subclasses of "
-            "onceflow.engine's classes can be named after they are configured. If the App class "
-            "of a library sets it, as faust_avro does, use faust.App: its topics take "
-            'value_serializer="avro".'
+            f"The app sets {', '.join(named)}, but exactly-once processing depends on onceflow's "
+            "own classes. No records were processed. Remove the setting; you can assign subclasses "
+            "of the classes in onceflow.engine after the app is configured. If a library's App "
+            "class sets it, as faust_avro does, use faust.App instead and declare topics with "
+            'value_serializer="avro". See app/docs/faust-settings.md.'
         )
 
 

@@ -93,9 +93,10 @@ def _assigned(app: Any, conf: Any) -> None:
     has_parts = app._transport is not None or (not was_ours and conf._accessed & set(PARTS))  # noqa: SLF001
     if has_parts or not _is_ours(conf):
         raise ConfigError(
-            f"The broker of the app {conf.id} became {conf._broker[0]} when parts of it had been "  # noqa: SLF001
-            "made for another one. Nothing was consumed. Assign it before the first topic, table "
-            "or agent, or give it to the app as broker=."
+            f"The broker of the app {conf.id} was changed to {conf._broker[0]} after parts of the "  # noqa: SLF001
+            "app had been created for a different kind of broker. No records were processed. Set "
+            "the broker before you declare the first topic, table or agent, or pass broker= to the "
+            "app."
         )
     install(app, conf)
 
@@ -132,8 +133,8 @@ def install(app: AppT, conf: Any) -> None:
     if any(url.scheme != SCHEME for url in (*(consumed or ()), *(produced or ()))):
         raise ConfigError(
             f"The app consumes from {consumed or conf.broker} and produces to "
-            f"{produced or conf.broker}: one transaction cannot span two kinds of brokers. "
-            "Nothing was consumed. Use one onceflow:// URL as broker."
+            f"{produced or conf.broker}, but a transaction cannot span two kinds of brokers. No "
+            "records were processed. Use a single onceflow:// URL as the broker."
         )
     conf.Agent, conf.Stream, conf.Topic = Agent, Stream, Topic
     if not is_explicit(app, "Event", conf):
@@ -158,8 +159,8 @@ def check_faust(installed: str) -> None:
     numbers = tuple(int(part) for part in installed.split(".")[:3] if part.isdigit())
     if not FAUST_FIRST <= numbers < FAUST_END:
         raise ConfigError(
-            f"faust-streaming {installed} is installed, and the engine works with "
-            ">=0.15.3,<0.16: it replaces parts of Faust that change between minor releases, so "
-            "another version could lose or double records. Nothing was consumed. Run: "
-            "pip install 'faust-streaming>=0.15.3,<0.16'"
+            f"faust-streaming {installed} is installed, but onceflow requires >=0.15.3,<0.16. It "
+            "replaces parts of Faust that change between minor releases, so another version could "
+            "lose or duplicate records. No records were processed. Run: pip install "
+            "'faust-streaming>=0.15.3,<0.16'"
         )

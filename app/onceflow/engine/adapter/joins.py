@@ -232,16 +232,18 @@ class Joining(Inputs):
         readers += [each.name for each in app.tables.values() if own & each.followed]
         if len(readers) > 1:
             raise ConfigError(
-                f"{', '.join(map(str, readers))} read the pairs of {self.waiting.name}, and with "
-                "at_once() only one agent gets them. Nothing was processed. Leave out at_once()."
+                f"The join {self.waiting.name} has several readers "
+                f"({', '.join(map(str, readers))}), but at_once() delivers the results to only one "
+                "agent. No records were processed. Remove at_once()."
             )
         return super().__aiter__()
 
     def reading(self) -> tuple[Callable[[Any], Any], Callable[[Run], Any]]:
         """Refuse to give single records."""
         raise ConfigError(
-            f"The pairs of {self.waiting.name} come at once, and so only by `async for batch in "
-            "stream.batches()`. Nothing was processed. Read them so, or leave out at_once()."
+            f"The join {self.waiting.name} uses at_once(), so its results can only be read with "
+            "`async for batch in stream.batches()`. No records were processed. Read them as "
+            "batches, or remove at_once()."
         )
 
     def columns(self, event: RecordEvent, stop: int) -> tuple[int, RecordBatch]:
@@ -262,8 +264,8 @@ def joined(app: AppT, left: Any, right: Any, arguments: JoinArguments) -> Pairs:
     name = arguments.name or "-".join([*topics[0].topics, *topics[1].topics])
     if name in app.tables:
         raise ConfigError(
-            f"There is a table or join {name} already. Nothing was consumed. Give this join "
-            "another name=."
+            f"A table or join named {name} already exists. No records were processed. Give this "
+            "join a different name=."
         )
     interval, kind = _interval(name, arguments), _kind(name, arguments.how)
     pairs = _pairs(app, name, topics, arguments.partitions)
@@ -307,10 +309,10 @@ def _topic(app: AppT, given: Any) -> Topic:
     topic = app.topic(given) if isinstance(given, str) else given
     if not isinstance(topic, Topic) or isinstance(topic, Joining):
         raise ConfigError(
-            f"app.join() takes topics, and {given!r} is none. Nothing was consumed. Give "
-            "app.topic(...), its name, or what another app.join() returned. What a stream changes "
-            "first can be joined by way of a topic: stream.group_by(..., topic=...) or "
-            "stream.through(...)."
+            f"app.join() takes topics, but got {given!r}. No records were processed. Pass "
+            "app.topic(...), a topic name, or the result of another app.join(). To join a "
+            "transformed stream, write it to a topic first with stream.group_by(..., topic=...) or "
+            "stream.through(...). See app/docs/joins.md."
         )
     return topic
 
@@ -321,9 +323,9 @@ def _interval(name: str, arguments: JoinArguments) -> JoinInterval:
         times_ms = [round(want_seconds(each) * 1000) for each in (first, last, arguments.grace)]
     except (TypeError, ValueError, OverflowError) as error:
         raise ConfigError(
-            f"Join {name}: within={arguments.within!r} and grace={arguments.grace!r} are no times. "
-            "Nothing was consumed. Give seconds or timedeltas, as within=(0, 900) for partners "
-            "that come up to 15 minutes after the left record."
+            f"Join {name}: within={arguments.within!r} and grace={arguments.grace!r} must be "
+            "durations. No records were processed. Use seconds or timedeltas; for example, "
+            "within=(0, 900) matches right records up to 15 minutes after the left record."
         ) from error
     try:
         return JoinInterval(*times_ms)
@@ -336,7 +338,7 @@ def _kind(name: str, how: str) -> JoinKind:
         return JoinKind(how)
     except ValueError as error:
         raise ConfigError(
-            f"Join {name}: how={how!r} is unknown. Nothing was consumed. Use one of "
+            f"Join {name}: unknown how={how!r}. No records were processed. Use one of "
             f"{', '.join(JoinKind)}."
         ) from error
 

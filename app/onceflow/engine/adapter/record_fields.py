@@ -46,7 +46,7 @@ def record_fields(channel: Subscription) -> RecordFields | None:
 
     def read(value: bytes | None) -> Any:
         if value is None:
-            message = "there is none (a tombstone)"
+            message = "the value is null (a tombstone)"
             raise ValueError(message)
         try:
             return decode(value)

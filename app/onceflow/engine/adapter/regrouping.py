@@ -163,16 +163,16 @@ def regrouped(app: Any, source: Any, key: Any, name: str, partitions: int | None
     topic = app.topic(source) if isinstance(source, str) else source
     if not isinstance(topic, Topic) or len(topic.topics) != 1:
         raise ConfigError(
-            f"app.group_by() takes a topic, and {source!r} is none, or several. Nothing was "
-            "consumed. Give app.topic(...), its name, or what app.join() returned."
+            f"app.group_by() takes exactly one topic, but got {source!r}. No records were "
+            "processed. Pass app.topic(...), a topic name, or the result of app.join()."
         )
     agent, runtime, grouping = f"{topic}-{name}", runtime_of(app), (key, partitions)
     is_there = agent in app.agents
     if is_there and runtime.groupings.get(agent) != grouping:
         raise ConfigError(
-            f"The records of {topic} are grouped by {name} already, with another key= or "
-            "partitions=. Nothing was consumed. Give the same here, such as one function that both "
-            "modules import, or another name=."
+            f"The topic {topic} is already grouped by {name}, with a different key= or "
+            "partitions=. No records were processed. Pass the same arguments in both places (for "
+            "example, one key function that both modules import), or use a different name=."
         )
     target = repartition_topic(topic, name, partitions, app.conf.id)
     if is_there:  # by another module

@@ -53,7 +53,7 @@ class Router(FaustRouter):
         is_whole = table.is_global or len(table.parts) == table.partition_count
         if is_whole or (table.layout is KeyLayout.PLAIN and key in table):
             return self.app.conf.canonical_url
-        raise _not_routed(f"the worker that has a key of table {table_name}")
+        raise _not_routed(f"the worker that owns a key of table {table_name}")
 
     def external_topic_key_store(self, topic: Any, key: Any) -> URL:
         """Return this worker's URL if it reads the partition of a key.
@@ -66,7 +66,7 @@ class Router(FaustRouter):
         number = partition_for(topic.prepare_key(key, None)[0], count) if count else None
         if (name, number) in consumer.assignment():
             return self.app.conf.canonical_url
-        raise _not_routed(f"the worker that reads a key from {name}")
+        raise _not_routed(f"the worker that consumes a key of topic {name}")
 
     async def route_req(self, table_name: str, key: Any, web: Web, request: Request) -> Response:
         """Have a request answered by the worker that has a key.
@@ -134,16 +134,16 @@ class Router(FaustRouter):
 
     def tables_metadata(self) -> Any:
         """Refuse to return the workers of all tables."""
-        raise _not_routed("the workers of the tables")
+        raise _not_routed("the workers of all tables")
 
     def external_topics_metadata(self) -> Any:
         """Refuse to return the workers of all topics."""
-        raise _not_routed("the workers of the topics")
+        raise _not_routed("the workers of all topics")
 
 
 def _not_routed(what: str) -> NotRouted:
     return NotRouted(
-        f"app.router was asked for {what}, and this one does not have it. Nothing was sent or "
-        "changed. Ask for the row with 'await table.lookup(key)', which finds it on any worker, or "
-        "use a GlobalTable, which every worker has."
+        f"app.router cannot return {what}, because it knows only the local worker. Nothing was "
+        "sent or changed. Use 'await table.lookup(key)', which finds the entry on any worker, or a "
+        "GlobalTable, which is replicated to every worker. See app/docs/queries.md."
     )

@@ -328,8 +328,8 @@ class Stream(faust.Stream):
         channel = self.channel
         if not isinstance(channel, Topic):
             message = (
-                f"batches() needs a topic, and {channel} is none: only records of a topic come as "
-                "columns. Iterate over the stream itself."
+                f"batches() needs a Kafka topic, but {channel} is not a topic. Iterate over the "
+                "stream itself instead."
             )
             raise ConfigError(message)
         async for columns in self.parts(channel.columns):
@@ -396,8 +396,8 @@ class Stream(faust.Stream):
         if any(not self._is_envelope_processor(p) for p in self._processors):
             message = (
                 "batches() cannot be combined with filter(), group_by(), through(), echo() or "
-                "ahead=, which work on single values. Nothing of this batch was processed. Iterate "
-                "over the stream itself or take() lists, or filter the batch's columns."
+                "ahead=, which work on single values. No record of this batch was processed. "
+                "Iterate over the stream itself, use take(), or filter the batch's columns."
             )
             raise ConfigError(message)
         batch = await cursor.next_batch()
@@ -450,18 +450,19 @@ class Stream(faust.Stream):
 
     def _no_join(self, what: str) -> ConfigError:
         return ConfigError(
-            f"{what} of {self} does nothing in Faust, and is no join here either: a join needs to "
-            "know how far apart two records may be. Nothing was consumed. Use app.join(orders, "
-            "payments, within=(0, 900)) with the topics, and read what it returns with an agent. "
-            "For the latest values of two topics, let tables follow them: orders.join(customers). "
-            "To look up the latest value of a key, keep it in a Table or GlobalTable."
+            f"{what} on {self} is not supported: Faust does not implement it, and a stream-stream "
+            "join needs a time interval. No records were processed. For a stream-stream join, call "
+            "app.join(orders, payments, within=(0, 900)) on the topics and read the result with an "
+            "agent. To join the latest values of two topics, materialize them with table.follow() "
+            "and use a table-table join: orders.join(customers). To look up the latest value of a "
+            "key, keep it in a Table or GlobalTable. See app/docs/joins.md."
         )
 
     def _no_event(self, what: str) -> ConfigError:
         """Return the error for an operation that needs events; Faust would drop other values."""
         return ConfigError(
-            f"{what}: this needs events, and the values of {self} are none, because it reads "
-            f"another stream, a generator or a list. Nothing was consumed. Call {what} on the "
+            f"{what} cannot be used on {self}: it reads another stream, a generator or a list, so "
+            f"it has plain values instead of events. No records were processed. Call {what} on the "
             "topic's own stream, or iterate over the values."
         )
 
@@ -525,8 +526,8 @@ class Stream(faust.Stream):
         channel = self.channel
         if not isinstance(channel, Topic):
             message = (
-                f"take() needs a topic, and {channel} is none: its values carry no offsets. "
-                "Iterate over the stream and collect the values yourself."
+                f"take() needs a Kafka topic, but {channel} is not a topic, so its values have no "
+                "offsets. Iterate over the stream and collect the values yourself."
             )
             raise ConfigError(message)
         within_s = want_seconds(within) if within else None
@@ -712,9 +713,10 @@ class Stream(faust.Stream):
             raise ConfigError(message)
         if self.is_paired:
             message = (
-                f"{operation}() sends records on, and not what ahead= has returned for them. "
-                "Nothing was consumed. Let the agent read app.group_by(topic, key, name=...), or "
-                "send() its results to a topic that another agent reads."
+                f"{operation}() cannot be combined with ahead=: it forwards the records but not "
+                "the results of the ahead= function. No records were processed. Have the agent "
+                "read app.group_by(topic, key, name=...), or send() its results to a topic that "
+                "another agent reads."
             )
             raise ConfigError(message)
         if self._next is not None:

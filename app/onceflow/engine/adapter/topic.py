@@ -101,16 +101,17 @@ class Topic(Subscription):
     def __init__(self, app: AppT, **options: Any) -> None:
         if options.get("pattern") is not None:
             message = (
-                f"The topic pattern {options['pattern']!r} cannot be used: which topics form a "
-                "task would change while the app runs, and state would land on other partitions. "
-                "Nothing was consumed. Name the topics instead: app.topic('a', 'b')."
+                f"Topic patterns are not supported (pattern={options['pattern']!r}): the set of "
+                "co-partitioned topics could change at runtime, which would put state in the wrong "
+                "partitions. No records were processed. List the topics instead: app.topic('a', "
+                "'b')."
             )
             raise ConfigError(message)
         super().__init__(app, **options)
         if is_elsewhere() and options.get("root") is None and not self.internal:
             self.topics = [topic_named(name, app.conf.id) for name in self.topics]
         if not all(isinstance(name, str) for name in cast("list[Any]", self.topics)):
-            message = f"topics have names of text, and these are {self.topics!r}"
+            message = f"topic names must be strings; got {self.topics!r}"
             raise TypeError(message)
         note_naming(context_of(app), self.topics, self.schema)
         self._has_named_keys = naming_codec(self.schema.key_serializer) is not None
@@ -250,8 +251,9 @@ class Topic(Subscription):
         times_ms = None if timestamps is None else list(timestamps)
         if not len(rows) == len(key_rows) == len(rows if times_ms is None else times_ms):
             message = (
-                f"{len(rows)} values for {self} came with {len(key_rows)} keys and "
-                f"{len(rows if times_ms is None else times_ms)} timestamps; nothing was sent"
+                f"the batch for {self} needs as many keys and timestamps as values (values: "
+                f"{len(rows)}, keys: {len(key_rows)}, timestamps: "
+                f"{len(rows if times_ms is None else times_ms)}); nothing was sent"
             )
             raise ValueError(message)
         name = self.get_topic_name()
@@ -358,9 +360,10 @@ class Topic(Subscription):
         app = record.app
         if app.conf.broker != self.app.conf.broker:
             raise OutsideRecord(
-                f"An agent of {app.conf.id} sends to {self} of {self.app.conf.id}, which has other "
-                "brokers, and no transaction spans both. Nothing was sent. Send with "
-                "delivery='at_least_once', which repeats it if the record is replayed."
+                f"An agent of {app.conf.id} sends to {self} of the app {self.app.conf.id}, which "
+                "uses different brokers, and a transaction cannot span two clusters. Nothing was "
+                "sent. Send with delivery='at_least_once', which produces a duplicate if the "
+                "record is reprocessed."
             )
         return sender_of(app)
 
@@ -440,8 +443,9 @@ class Topic(Subscription):
             ConfigError: Always.
         """
         message = (
-            f"put() on topic {self} bypasses Kafka: the event would have no offset and be lost or "
-            "repeated by a crash. Send it to the topic, or use app.channel() for in-memory events."
+            f"put() on topic {self} is not supported because it bypasses Kafka: the event would "
+            "have no offset, and a crash could lose or duplicate it. Use send(), or app.channel() "
+            "for in-memory events."
         )
         raise ConfigError(message)
 

@@ -128,9 +128,9 @@ class Producer(FaustProducer):
         count = self.runtime.declarations.partition_counts.get(topic)
         if count is None:
             raise TopologyError(
-                f"The partition count of {topic} is not known in this process, so the partition "
-                "of a key cannot be told. Nothing was sent. Declare the topic first: "
-                "await topic.maybe_declare()."
+                f"This process does not know the partition count of {topic}, so it cannot compute "
+                "the partition for a key. Nothing was sent. Declare the topic first: await "
+                "topic.maybe_declare()."
             )
         return TP(topic, partition_for(key, count) or 0)
 

@@ -47,7 +47,7 @@ class Web(aiohttp.Web):
                 LogEvent.WEB_PORT_TAKEN,
                 taken=wanted,
                 used=conf.web_port,
-                action="set web_port to choose it",
+                action="set web_port to choose the port for the app's web views",
             )
 
 
@@ -67,9 +67,9 @@ def _is_of_the_app(view: object) -> bool:
 
 def _refused(error: OSError) -> ConfigError:
     refused = ConfigError(
-        f"Faust's web server for the app's views cannot listen: {error.strerror}. Nothing was "
-        "consumed. Stop what listens there, set another web_port, or web_enabled=False if the app "
-        "has no views."
+        f"Faust's web server cannot listen on its port: {error.strerror}. No records were "
+        "processed. Stop the process that uses the port, set a different web_port, or set "
+        "web_enabled=False if the app has no web views."
     )
     refused.__cause__ = error
     return refused

@@ -42,7 +42,7 @@ _MISTAKES = (ArithmeticError, AttributeError, ImportError, LookupError, NameErro
 PRINTED_MAX = 10_000
 """Characters printed without a line end before they are logged, as from a growing progress bar."""
 
-_NO_TEXT = "its file is not saved as UTF-8"
+_NO_TEXT = "the source file is not encoded as UTF-8"
 
 
 GROUP_DIRECTORY = "coordinator"
@@ -160,7 +160,9 @@ def find_app(path: str) -> Any:
     name, _, attribute = path.partition(":")
     if name.endswith(".py") or "/" in name or not all(name.split(".")):
         module_name = name.removeprefix("./").removesuffix(".py").strip("/.").replace("/", ".")
-        raise _refused(path, f"write {module_name or 'module'}:{attribute or 'app'}")
+        raise _refused(
+            path, f"expected a module path such as {module_name or 'module'}:{attribute or 'app'}"
+        )
     try:
         module = import_from_cwd(name)
         app = getattr(module, attribute or "app")
@@ -185,8 +187,11 @@ def find_app(path: str) -> Any:
         raise kind(f"{what}. Nothing was started.{raised_at}") from error
     if not isinstance(app, faust.App):
         apps = [each for each, value in vars(module).items() if isinstance(value, faust.App)]
-        found = f"; the applications there: {', '.join(apps)}" if apps else ""
-        raise _refused(path, f"it is no application but a {type(app).__name__}{found}")
+        found = f"; applications in that module: {', '.join(apps)}" if apps else ""
+        raise _refused(
+            path,
+            f"expected an application, but found an object of type {type(app).__name__}{found}",
+        )
     return app
 
 
@@ -209,8 +214,8 @@ def _inputs_of(path: str) -> str:
     )
     if found.returncode:
         raise ConfigError(
-            f"{path!r} cannot be looked at, to see which topics it only reads: "
-            f"{found.stderr.strip()[-2000:]}. Nothing was started. Correct that first."
+            f"{path!r} could not be inspected to find its input topics: "
+            f"{found.stderr.strip()[-2000:]}. Nothing was started. Fix that error first."
         )
     return found.stdout.rpartition("\n")[2]
 
@@ -226,8 +231,9 @@ def _raised_at(error: Exception) -> str:
 
 def _refused(path: str, why: str) -> ConfigError:
     return ConfigError(
-        f"{path!r} cannot be imported: {why}. Nothing was started. Give the module and the app's "
-        "name as in myproject.pipeline:app, from the directory it is importable from."
+        f"{path!r} cannot be imported: {why}. Nothing was started. Specify the application as "
+        "MODULE:APP, for example myproject.pipeline:app, and run the command in a directory from "
+        "which the module can be imported."
     )
 
 
@@ -291,9 +297,12 @@ def _executed(worker: Any) -> int:
 
 def _tell_stock(app_id: str, scheme: str, until: RunUntil) -> None:
     """Log that an application runs as with Faust alone."""
-    advice = f"Its broker is {scheme}://; write {SCHEME}://host:port."
+    advice = f"Its broker URL starts with {scheme}://; change it to {SCHEME}://host:port."
     if until is not RunUntil.STOPPED:
-        raise ConfigError(f"{app_id} cannot end by itself. Nothing was started. {advice}")
+        raise ConfigError(
+            f"{app_id} runs on plain Faust, which does not support bounded runs. Nothing was "
+            f"started. {advice}"
+        )
     sys.stderr.write(f"onceflow worker: {app_id} runs without exactly-once. {advice}\n")
 
 

@@ -276,8 +276,9 @@ class Membership:
         log.warning(
             LogEvent.PARTITIONS_LOST,
             partitions=[f"{p.topic}-{p.number}" for p in sorted(partitions)],
-            meaning="Kafka heard nothing of this worker for session_timeout_ms; others do its work",
-            action="if it repeats, look for a lack of CPU, a slow network, and agents that block",
+            meaning="Kafka received no heartbeat from this worker for session_timeout_ms; other "
+            "workers take over its partitions",
+            action="if this repeats, check for CPU starvation, a slow network or blocking agents",
         )
         self.inbox.post(ev.Lost(left))
         await self.hooks.revoked(partitions)

@@ -132,9 +132,10 @@ class Moments(EndsWithEpoch):
                 LogEvent.PAST_NOT_KEPT,
                 topic=self.topic,
                 error=str(error),
-                meaning="the worker runs, but 'onceflow replay' cannot go back to what it does now",
-                action="allow it to make this topic and to alter settings of its changelogs, or "
-                f"set {LAG} of them to {keep_ms}",
+                meaning="the worker continues without state history, so 'onceflow replay' will "
+                "not be available for this period",
+                action="grant the worker the ACLs to create this topic and to alter the "
+                f"configuration of its changelogs, or set {LAG}={keep_ms} on the changelogs",
             )
         else:
             self._is_kept = True

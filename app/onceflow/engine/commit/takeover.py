@@ -98,8 +98,8 @@ class TakeoverDriver:
                         LogEvent.OFFSETS_PENDING,
                         partitions=sorted(str(p) for p in answer.partitions),
                         waited_reads=effect.waited_reads + 1,
-                        meaning="an open transaction of a dead worker holds these offsets back; "
-                        "it is waited out until its timeout, nothing is lost",
+                        meaning="an open transaction of a failed worker blocks these offsets; "
+                        "this worker waits until that transaction times out, and no data is lost",
                     )
                 return answer
             case td.ReadLogBounds(partitions):
@@ -177,11 +177,12 @@ class TakeoverDriver:
             if start.is_new and at.metadata and start.offset < at.offset and self.context.sources():
                 name = f"{partition.topic}:{partition.number}"
                 return DataAtRisk(
-                    f"Another tool has set the committed offset of {name} back, from {at.offset} "
-                    f"to {start.offset}. The tables have what came between them, which would count "
-                    "twice. Nothing was consumed. To begin there with empty tables: onceflow reset "
-                    f"MODULE:APP --offset {name}={start.offset} --execute. To go on where the "
-                    "application was: onceflow reset MODULE:APP --to kept --keep-tables --execute"
+                    f"Another tool has moved the committed offset of {name} back from {at.offset} "
+                    f"to {start.offset}. The tables already include the records in between, which "
+                    "would be counted twice. No records were processed. To start at that offset "
+                    "with empty tables, run: onceflow reset MODULE:APP --offset "
+                    f"{name}={start.offset} --execute. To resume where the application stopped, "
+                    "run: onceflow reset MODULE:APP --to kept --keep-tables --execute"
                 )
         return None
 
@@ -212,7 +213,8 @@ class TakeoverDriver:
                     table=table.name,
                     partition=f"{topic}-{partition.number}",
                     offset=start.offset,
-                    meaning="the table lacks what was read before this offset without it",
+                    meaning="the table lacks the records before this offset, which the "
+                    "application consumed before the table was materialized from this topic",
                 )
         await self.tasks.earlier.read(missed)
         await self.tasks.earlier.write()

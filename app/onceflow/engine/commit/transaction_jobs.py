@@ -244,7 +244,7 @@ class TransactionJobs:
     def _log_uncertain_end(self, commit_epoch: CommitEpoch, result: EndResult) -> None:
         """Log a commit if only the markers can show its outcome."""
         if result.outcome is EndOutcome.FENCED:
-            error = result.error or Fenced("the producer was fenced at its commit")
+            error = result.error or Fenced("the producer was fenced during a commit")
             self.refusals.fenced(commit_epoch, error)
         elif result.outcome is EndOutcome.UNKNOWN:
             log.warning(
@@ -252,8 +252,8 @@ class TransactionJobs:
                 commit_epoch=commit_epoch,
                 elapsed_s=result.elapsed_s,
                 error=str(result.error),
-                meaning="the answer to a commit was lost; the producer is replaced and the "
-                "markers tell whether it was committed",
+                meaning="the response to a commit was lost; the worker replaces the producer and "
+                "reads the commit markers to find out whether the commit succeeded",
             )
 
     def _send_failed(self, commit_epoch: CommitEpoch, error: OnceflowError) -> ev.SendFailed:
@@ -282,7 +282,7 @@ class TransactionJobs:
             self.clients.transaction.abort_transaction, COMMIT_S_MAX, timeout_s=COMMIT_S_MAX * 2
         )
         if result.outcome is EndOutcome.FENCED:
-            error = result.error or Fenced("the producer was fenced at its abort")
+            error = result.error or Fenced("the producer was fenced during an abort")
             self.refusals.fenced(effect.commit_epoch, error)
         self.aborted()
         is_spent = result.spent or result.outcome is not EndOutcome.ABORTED

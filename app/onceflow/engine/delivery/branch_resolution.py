@@ -160,7 +160,8 @@ class BranchSteps:
                 LogEvent.PARTICIPANT_UNAVAILABLE,
                 operation="raise_marker",
                 error=str(error),
-                meaning="what is prepared there is looked for first, then it is tried again",
+                meaning="fencing the previous owner in the sink failed; the worker checks the "
+                "sink for prepared transactions and then retries",
             )
             return bs.RaiseRefused()
         self.context.crash(CrashPoint.AFTER_RAISE)

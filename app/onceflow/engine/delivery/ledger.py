@@ -63,10 +63,11 @@ class Ledger(EndsWithEpoch):
         """Refuse two-phase sinks without a coordinator."""
         if self.is_required and self.records is None:
             raise ConfigError(
-                "The app has two-phase sinks, but no coordinator is set: nobody could tell what is "
-                "in doubt in them while this worker is gone. Nothing was consumed. Start it with "
-                "`onceflow worker` or `onceflow dev`, which host a group, or set coordinator to "
-                "the addresses of one (`onceflow meta serve`)."
+                "The app has two-phase-commit sinks but no coordinator, so their in-doubt "
+                "transactions could not be listed while this worker is down. No records were "
+                "processed. Start the app with `onceflow worker` or `onceflow dev`, which run an "
+                "embedded coordinator, or set coordinator to the addresses of a coordinator "
+                "cluster (`onceflow meta serve`). See app/docs/concepts/two-phase-commit.md."
             )
 
     def begun(self, branch: BranchId, partitions: Iterable[Partition]) -> None:

@@ -183,8 +183,9 @@ class OutboxRefused:
                 partition=message.number,
                 offset=message.offset,
                 error=repr(error),
-                meaning="the row is kept in onceflow_refused of the target; its copy may not have "
-                "reached the dead letters, and is sent again when this sink is looked at next",
+                meaning="the rejected row is stored in the table onceflow_refused of the target "
+                "database; its copy may not have reached the dead-letter queue, and will be sent "
+                "again at the next check of this sink",
             )
         if told:
             await self.outbox.call(self.outbox.sink.told, told)
@@ -235,9 +236,10 @@ class OutboxWatch:
         topic = (await admin.topics([outbox.topic])).get(outbox.topic)
         if topic is None or topic.topic_id != outbox.topic_id:
             raise DataAtRisk(
-                f"The topic {outbox.topic} was deleted while the worker runs. Rows of committed "
-                f"epochs that {outbox.sink.where} had not applied are lost; nothing more is "
-                "applied. Restore the topic, or fill the table anew under a new name of the sink."
+                f"The outbox topic {outbox.topic} was deleted while the worker was running. "
+                f"Committed rows that had not yet been written to {outbox.sink.where} are lost, "
+                "and no more rows will be written. Restore the topic, or give the sink a new name "
+                "and refill its table from scratch."
             )
         ends = await admin.end_offsets(partitions)
         lag = sum(max(0, end - read_to[p.number]) for p, end in ends.items())
@@ -378,8 +380,8 @@ class Applier(OutboxState):
             operation="apply",
             since_s=round(self.failing_s, 1),
             error=str(error),
-            meaning="records are processed on, and their rows wait in Kafka; it is tried again "
-            "until it answers",
+            meaning="processing continues, and the rows wait in the outbox topic; the worker "
+            "retries until the sink is available",
         )
 
     async def _turn(self) -> None:
@@ -434,10 +436,11 @@ class Applier(OutboxState):
             again = await self.call(self.sink.progress)
             if all(again.get(number) == found.get(number) for number in numbers):
                 raise DataAtRisk(
-                    f"The rows in {self.topic} cannot be applied to {self.sink.where}: {problem}. "
-                    "Nothing more is applied; rows may be missing there, and would be applied "
-                    "twice or not at all. Restore the target or the topic to a time at which they "
-                    "fit, or give the sink a new name and fill its table anew."
+                    f"The rows in the outbox topic {self.topic} cannot be applied to "
+                    f"{self.sink.where}: {problem}. Rows may be missing from the target. No more "
+                    "rows will be written, because they could be duplicated or skipped. Restore "
+                    "the target or the topic to a point at which the two are consistent, or give "
+                    "the sink a new name and refill its table from scratch."
                 )
             # Another worker applied and deleted messages between the two readings.
             found = again
@@ -451,7 +454,9 @@ class Applier(OutboxState):
         self._reader = reader
         for partition, wanted in positions.items():
             if reader.position(partition) != max(wanted, 0):
-                raise ProgressMoved(f"{self.topic} moved while it was opened; it is looked again.")
+                raise ProgressMoved(
+                    f"The offsets of {self.topic} changed while it was being opened; retrying."
+                )
         self.progress = {number: found.get(number) for number in numbers}
         self.read_to = {number: at.offset if at else 0 for number, at in self.progress.items()}
         self._refused.search_again()
@@ -462,13 +467,13 @@ class Applier(OutboxState):
         admin = self.clients.admin
         topic = (await admin.topics([self.topic])).get(self.topic)
         if topic is None or topic.topic_id != (self.topic_id or topic.topic_id):
-            return "the topic was deleted while the worker runs"
+            return "the topic was deleted while the worker was running"
         self.topic_id = topic.topic_id
         for partition, mark in (await admin.watermarks(self.partitions)).items():
             at = progress.get(partition.number)
             problem = mismatch(at, OutboxLog(topic.topic_id, mark.low, mark.high))
             if problem is not None:
-                return f"in partition {partition.number} {problem}"
+                return f"in partition {partition.number}, {problem}"
         return None
 
     def _collected(self, runs: list[Run]) -> list[OutboxRun]:
@@ -478,10 +483,11 @@ class Applier(OutboxState):
             offsets, messages = joined.setdefault(run.number, ([], []))
             if any(key != self.identity for key in run.keys) or None in run.values:
                 raise DataAtRisk(
-                    f"{self.topic}[{run.number}] has rows from offset {run.offsets[0]} that a "
-                    f"worker made for another target than {self.sink.where}. Nothing of them was "
-                    "applied. All workers must write into the same target: a SQLite file belongs "
-                    "to one host; and a target that replaces another one must be a copy of it."
+                    f"From offset {run.offsets[0]}, {self.topic}[{run.number}] contains rows that "
+                    f"a worker produced for a different target than {self.sink.where}. None of "
+                    "these rows were written. All workers must write to the same target: a SQLite "
+                    "file cannot be shared between hosts, and a database that replaces another "
+                    "must be a copy of it."
                 )
             offsets += run.offsets
             messages += cast("list[bytes]", run.values)
@@ -533,8 +539,9 @@ class Applier(OutboxState):
             partition=run.number,
             offset=run.offsets[0],
             error=str(error),
-            meaning="the row is kept in onceflow_refused of the target, and goes to the dead "
-            "letters; its record and everything else of its epoch took effect",
+            meaning="the rejected row is stored in the table onceflow_refused of the target "
+            "database and sent to the dead-letter queue; its input record and the rest of the "
+            "transaction were committed",
         )
 
     async def _apply_together(self, runs: list[OutboxRun]) -> None:

@@ -101,8 +101,8 @@ class OutboxSinks:
         known = [_Source(topic, counts[topic]) for topic in self._topics[name] if topic in counts]
         if not known:
             raise ConfigError(
-                f"No topic is read for the sink {name}. Nothing was consumed. Let its agent read "
-                "one by name."
+                f"The sink {name} has no input topic. No records were processed. Have its agent "
+                "read a named topic."
             )
         return min(known, key=lambda source: (-source.partition_count, source.topic))
 
@@ -133,9 +133,9 @@ class OutboxSinks:
         applier = self.appliers.get(sink.name)
         if applier is None or applier.sink is not sink:
             raise ConfigError(
-                f"The sink {sink.name} was added while the worker runs, and it must be opened "
-                "before any record is taken. Nothing of this epoch is committed. Give it to the "
-                "agent as sink=[...], and start again."
+                f"The sink {sink.name} was added while the worker was running, but sinks must be "
+                "opened before processing starts. The current transaction will not be committed. "
+                "Pass the sink to the agent as sink=[...], and start again."
             )
         held = record_of(reader, sink.name, self.sender.gate)
         number = held.batch.partition.number % applier.partition_count
@@ -151,7 +151,7 @@ def check_config(name: str, config: dict[str, str]) -> None:
     if wrong:
         wanted = ",".join(f"{key}={value}" for key, value in OUTBOX_CONFIG.items())
         raise ConfigError(
-            f"The topic {name} has {wrong}, with which Kafka deletes rows before they are applied. "
-            "No worker goes on with it. Run kafka-configs --alter --entity-type topics "
-            f"--entity-name {name} --add-config {wanted}"
+            f"The outbox topic {name} is configured with {wrong}, so Kafka could delete rows "
+            "before they reach the sink. Workers will not run until this is fixed. Run: "
+            f"kafka-configs --alter --entity-type topics --entity-name {name} --add-config {wanted}"
         )

@@ -105,9 +105,10 @@ class EpochRows(EndsWithEpoch):
         """
         if self.opened.get(participant.name) is not participant:
             raise ConfigError(
-                f"The sink {participant.name} was added while the worker runs, and what is to "
-                "commit with it must be opened before any record is taken. Nothing of this epoch "
-                "is committed. Give it to the agent as sink=[...], and start again."
+                f"The sink {participant.name} was added while the worker was running, but "
+                "two-phase-commit sinks must be opened before processing starts. The current "
+                "transaction will not be committed. Pass the sink to the agent as sink=[...], and "
+                "start again."
             )
         held = record_of(reader, participant.name, self._gate)
         encoded = encoded_for(participant, value)
@@ -116,10 +117,10 @@ class EpochRows(EndsWithEpoch):
         size_bytes = self._sizes_bytes.get(participant.name, 0) + encoded.size_bytes
         if size_bytes > PARTICIPANT_ROWS_BYTES_MAX:
             raise SerializationError(
-                f"The rows for {participant.name} of one epoch take more than "
-                f"{PARTICIPANT_ROWS_BYTES_MAX >> 20} MiB. They were dropped with the epoch, and "
-                "its records are tried again in smaller ones. Yield less per record, or lower "
-                "commit_records."
+                f"The rows for {participant.name} in one transaction exceed "
+                f"{PARTICIPANT_ROWS_BYTES_MAX >> 20} MiB. They were discarded with the "
+                "transaction, and its records will be retried in smaller transactions. Yield less "
+                "data per record, or lower commit_records."
             )
         self._sizes_bytes[participant.name] = size_bytes
         self.size_bytes += encoded.size_bytes
@@ -162,9 +163,9 @@ def record_of(reader: Reader, sink: str, gate: Gate) -> HandedOut:
     held = reader.in_hand()
     if held is None:
         raise OutsideRecord(
-            f"{reader.agent} yielded rows for {sink} without a record in progress, such as after "
-            "event.ack(). Its epoch may be committed, so they were dropped. Yield them before the "
-            "record is finished."
+            f"{reader.agent} yielded rows for {sink} without a record in progress, for example "
+            "after event.ack(). The rows were discarded, because the record may already be "
+            "committed. Yield them before the record is finished."
         )
     admit_effect(gate, held.record, SINK_ROWS, sink)
     return held
@@ -183,15 +184,15 @@ def sinks_by_name(
         for sink in sinks_of(agent):
             if not isinstance(agent.channel, TopicT):
                 raise ConfigError(
-                    f"Agent {agent.name} has the sink {sink.name}, but reads no topic: without "
-                    "offsets there is nothing that its rows could commit with. Nothing was "
-                    "consumed. Let it read a topic."
+                    f"Agent {agent.name} has the sink {sink.name} but reads no topic, so there are "
+                    "no offsets to commit its rows with. No records were processed. Have the agent "
+                    "read a Kafka topic."
                 )
             if found.setdefault(sink.name, sink) is not sink:
                 raise ConfigError(
-                    f"Two sinks are named {sink.name}, so that what they write could not be told "
-                    "apart. Nothing was consumed. Use one sink for both agents, or give one of "
-                    "them another name=."
+                    f"Two sinks are named {sink.name}, so their writes could not be distinguished. "
+                    "No records were processed. Share one sink object between the agents, or give "
+                    "one of the sinks a different name=."
                 )
             channel = cast("Any", agent.channel)
             topics.setdefault(sink.name, set()).update(channel.topics)
@@ -235,8 +236,8 @@ class Seat:
                 operation=operation.__name__,
                 since_s=round(time.monotonic() - since_s, 1),
                 error=reason,
-                meaning="it is asked again until it answers; nothing is lost, and what needs it "
-                "waits",
+                meaning="the worker retries until the sink is available; work that needs the sink "
+                "waits, and no data is lost",
             )
             await asyncio.sleep(wait_s)
             wait_s = min(wait_s * 2, PARTICIPANT_RETRY_S_MAX)
@@ -289,14 +290,15 @@ class Participants:
         found, _ = sinks_by_name(self.context.app, lambda agent: agent.participants)
         if len(found) > PARTICIPANTS_MAX:
             raise ConfigError(
-                f"The app has {len(found)} two-phase sinks; {PARTICIPANTS_MAX} are possible, "
-                "because each commit names them. Nothing was consumed. Split the app."
+                f"The app has {len(found)} two-phase-commit sinks, but the limit is "
+                f"{PARTICIPANTS_MAX}, because every commit marker lists them. No records were "
+                "processed. Split the app into several applications."
             )
         return found
 
     def _unavailable(self, name: str) -> None:
         self.context.metrics.update(catalogue.PARTICIPANT_FAILURES, 1, name)
-        self.context.trouble.note(ParticipantUnavailable(f"the sink {name} does not answer"))
+        self.context.trouble.note(ParticipantUnavailable(f"the sink {name} is unavailable"))
 
     def __iter__(self) -> Iterator[Seat]:
         return iter(self.seats.values())

@@ -106,7 +106,8 @@ class HeldPartitions:
         log.error(
             LogEvent.PARTITIONS_HELD_BACK,
             partitions=sorted(f"{each.topic}-{each.number}" for each in self.partitions),
-            meaning="a sink does not take their rows; the other partitions go on",
+            meaning="these partitions are paused because a sink is not accepting their rows; "
+            "other partitions continue",
         )
 
     def rest(self, partitions: frozenset[Partition], for_s: float) -> None:
@@ -296,10 +297,11 @@ class TwoPhase:
         if last.commit_epoch <= shown:
             return
         message = (
-            f"the sink {seat.name} shows epoch {shown} of {last.incarnation} as its last one, but "
-            f"epoch {last.commit_epoch} was committed in it. Rows of the epochs in between are "
-            "missing there: it was restored, or a replica took over that lacked them. Nothing "
-            "further is written. Stop all workers; the guide about what is in doubt goes on here."
+            f"the marker row in the sink {seat.name} shows epoch {shown} as the last commit of "
+            f"worker instance {last.incarnation}, but epoch {last.commit_epoch} was committed "
+            "there. The rows of the later epochs are missing: the database was restored from a "
+            "backup, or failed over to a replica that lacked them. Nothing more will be written. "
+            "Stop all workers and follow the repair steps in app/docs/in-doubt.md."
         )
         self.context.metrics.update(catalogue.HEURISTIC_OUTCOMES, 1)
         await self.ledger.contradicted(
@@ -326,8 +328,7 @@ class TwoPhase:
                         commit_epoch=commit_epoch,
                         kind=failure.value,
                         error=str(error),
-                        meaning="nothing of the epoch is committed; its records are processed "
-                        "again",
+                        meaning="the transaction is aborted, and its records will be reprocessed",
                     )
                     if isinstance(error, RowsRefused):
                         self._blame(name, rows[name], error)
@@ -383,8 +384,8 @@ class TwoPhase:
                 LogEvent.BRANCH_IN_DOUBT,
                 commit_epoch=effect.commit_epoch,
                 waiting_for=sorted(effect.branches),
-                meaning="branches of earlier epochs cannot be finished, so that no further one "
-                "can be prepared; records are replayed until their sinks answer",
+                meaning="earlier prepared transactions cannot be committed or rolled back, so no "
+                "new one can be prepared; records are retried until the sinks are available",
             )
             self._hold(effect.commit_epoch, EpochState.AWAITING_BRANCH)
         self.inbox.post(ev.BranchesTimedOut(effect.commit_epoch))
@@ -400,8 +401,8 @@ class TwoPhase:
         if missing:
             names = ", ".join(sorted(name for name, _ in missing))
             message = (
-                f"epoch {effect.commit_epoch} of {branch.incarnation} is neither prepared nor "
-                f"committed in {names}"
+                f"epoch {effect.commit_epoch} of worker instance {branch.incarnation} is neither "
+                f"prepared nor committed in {names}"
             )
             self.context.metrics.update(catalogue.HEURISTIC_OUTCOMES, 1)
             await self.ledger.missing(missing, message)
@@ -439,7 +440,8 @@ class TwoPhase:
             log.info(
                 LogEvent.BRANCHES_RESOLVED,
                 rolled_back=[f"{name} {branch.commit_epoch}" for name, branch in sorted(left)],
-                meaning="a PREPARE of an aborted attempt had arrived late",
+                meaning="a PREPARE of an aborted transaction reached the sink late and was rolled "
+                "back",
             )
         self._ended(effect.commit_epoch)
         self.ledger.ended([branch])
@@ -457,9 +459,10 @@ class TwoPhase:
                 LogEvent.BRANCH_IN_DOUBT,
                 commit_epoch=max(self.in_doubt),
                 waiting_for=sorted(self.in_doubt),
-                meaning="the worker ends while rows are prepared in its sinks; whoever takes its "
-                "partitions over finishes them, and an app without these sinks is refused",
-                action="repair the sinks and start the app with them again before they are removed",
+                meaning="the worker is exiting with prepared transactions in its sinks; the next "
+                "owner of its partitions will commit or roll them back, and the app will not "
+                "start without these sinks",
+                action="fix the sinks, and run the app with them once more before you remove them",
             )
 
     def measure(self) -> None:

@@ -66,27 +66,34 @@ class Ahead(NamedTuple):
         code = function if inspect.isroutine(function) else type(function).__call__
         wrong = ""
         if inspect.isasyncgenfunction(code):
-            wrong = "it yields, and one result is needed for each record: return it"
+            wrong = (
+                "the function is a generator, but it must produce one result per record; use "
+                "return instead of yield"
+            )
         elif not (inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(code)):
             wrong = (
-                "it is no `async def`, and would hold up the whole worker while it waits. Let an "
-                "`async def` await asyncio.to_thread(...) for what blocks"
+                "the function must be an `async def`, or it would block the whole worker while it "
+                "waits. To call blocking code, await asyncio.to_thread(...) in an `async def`"
             )
         elif self.at_once < 1 or (self.batch is not None and self.batch < 1):
-            wrong = "at_once= and batch= count calls and records, from 1 on"
+            wrong = "at_once= and batch= must be at least 1"
         elif self.in_order not in {None, "key"}:
-            wrong = f'in_order={self.in_order!r} is unknown; use "key", or leave it out'
+            wrong = f'unknown in_order={self.in_order!r}; use "key" or omit it'
         elif not self.bound_s > 0:
-            wrong = f"call_bound_s={self.bound_s!r} is no time in seconds"
+            wrong = f"call_bound_s={self.bound_s!r} must be a positive number of seconds"
         else:
             try:
                 inspect.signature(self.function).bind(None)
             except TypeError as error:
                 wrong = (
-                    f"it is called with one argument, the value, or the list of batch= ({error})"
+                    "the function must take one argument: the value, or a list of values with "
+                    f"batch= ({error})"
                 )
         if wrong:
-            raise ConfigError(f"ahead={self.function!r}: {wrong}. Nothing was consumed.")
+            raise ConfigError(
+                f"ahead={self.function!r}: {wrong}. No records were processed. See "
+                "app/docs/async-io.md."
+            )
 
 
 class AgentCalls:
@@ -147,7 +154,9 @@ class AgentCalls:
         except asyncio.CancelledError as cancelled:
             if task.cancelling():
                 raise
-            error = ProcessingError(f"ahead= awaited something that was cancelled ({cancelled!r})")
+            error = ProcessingError(
+                f"the ahead= function awaited something that was cancelled ({cancelled!r})"
+            )
         except (Exception, SystemExit) as raised:  # noqa: BLE001 - loop root: on_error decides
             error = raised
             if bound.expired():
@@ -200,8 +209,9 @@ class AgentCalls:
             return dict.fromkeys(values, returned)
         if not isinstance(returned, list | tuple) or len(returned) != len(values):
             raise ProcessingError(
-                f"ahead= got a list of {len(values)} values, and returned {returned!r:.200}. With "
-                "batch= it has to return a list with one result for each value, in their order."
+                f"The ahead= function returned {returned!r:.200} for a list of length "
+                f"{len(values)}. With batch=, it must return a list with one result per value, in "
+                "the same order."
             )
         return dict(zip(values, returned, strict=True))
 

@@ -178,8 +178,8 @@ def _key_decoder(app: AppT, schema: SchemaT, topic: str) -> Callable[[bytes | No
             if model is None or serializer or registry.key_serializer not in RAW:
                 raise
             message = (
-                f"the keys of {topic} are of the class {model.__name__}, and nothing says how they "
-                'are written. Give the topic key_serializer="json"'
+                f"the keys of {topic} have the type {model.__name__}, but no serializer is set for "
+                'them. Declare the topic with key_serializer="json"'
             )
             raise KeyDecodeError(message) from error
 

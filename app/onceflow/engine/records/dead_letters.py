@@ -63,7 +63,7 @@ _LOGGED_MAX = 10
 """Failed records, and ended ones, per agent and epoch that are logged singly: a log line costs more
 than a record."""
 
-_KILLED = ErrorText(*("the process died while processing it",) * 2)
+_KILLED = ErrorText(*("the worker process died while processing this record",) * 2)
 
 
 def alike(run: Run) -> int:
@@ -237,10 +237,10 @@ class DeadLetters(EndsWithEpoch):
             return
         if ending is Ending.STOP:
             message = (
-                f"{agent or 'an agent'} failed or killed the process on {partition.topic}"
-                f"[{partition.number}] offset {offset} each time it was tried. Nothing of this "
-                "record was committed, and it comes first at the next start. Correct the agent or "
-                "the record, or choose another on_error."
+                f"{agent or 'an agent'} failed or crashed the worker on every attempt to process "
+                f"{partition.topic}[{partition.number}] offset {offset}. The record was not "
+                "committed and will be processed first after a restart. Fix the agent or the "
+                "record, or choose another on_error. See app/docs/error-handling.md."
             )
             self.inbox.post(ev.RecordFailed(self.sender.gate.stamp, 0.0, message))
             return
@@ -267,7 +267,8 @@ class DeadLetters(EndsWithEpoch):
                     LogEvent.RECORDS_GIVEN_UP,
                     agent=agent,
                     records=records,
-                    meaning=f"only the first {_LOGGED_MAX} of the epoch have lines of their own",
+                    meaning="these records were dead-lettered or skipped in one transaction; only "
+                    f"the first {_LOGGED_MAX} were logged individually",
                 )
         for (agent, _, at), error in self.written:
             self.context.metrics.update(catalogue.DEAD_LETTERS, 1, at.partition.topic)

@@ -71,14 +71,14 @@ def _rejection(gate: Gate, record: RecordEvent | None, effect: str) -> OnceflowE
     """Return the error for an effect that `admit_effect` rejects."""
     if record is not None and not record.live:
         return OutsideRecord(
-            f"{effect} belongs to a record that is finished already, for example because it came "
-            "from a task that the agent did not await. The record may be committed, so the effect "
-            "was rejected. Await the work before the agent takes the next record."
+            f"{effect} happened after its input record had finished processing, for example in a "
+            "task that the agent did not await. It was rejected, because the record may already be "
+            "committed. Await the work before the agent takes the next record."
         )
     if record is not None and record.batch.stamp is not gate.stamp:
         return StaleAttempt(
-            f"{effect} belongs to a transaction that was aborted. It was dropped, and the record "
-            "is processed again. No action is needed."
+            f"{effect} belongs to a transaction that was aborted. It was discarded, and the record "
+            "will be reprocessed. No action is needed."
         )
     return reject_untimely(gate, effect)
 
@@ -86,8 +86,8 @@ def _rejection(gate: Gate, record: RecordEvent | None, effect: str) -> OnceflowE
 def reject_untimely(gate: Gate, effect: str) -> StaleAttempt:
     """Fail the attempt for an effect that came while no transaction was open; return the error."""
     error = StaleAttempt(
-        f"{effect} came while no transaction was open. It was dropped, and the record is processed "
-        "again. No action is needed."
+        f"{effect} happened while no transaction was open. It was discarded, and the record will "
+        "be reprocessed. No action is needed."
     )
     fail_attempt(gate, error)
     return error

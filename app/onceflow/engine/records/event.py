@@ -269,9 +269,10 @@ def refuse_ahead(event: object, what: str) -> None:
     """Refuse to send, or to write a table, in a function that is called ahead of the agents."""
     if isinstance(event, AheadEvent):
         raise ConfigError(
-            f"A function given as {event.given_as} {what}. It runs outside of all transactions, "
-            "and again after a crash, so nothing was sent or written. Return what is needed, and "
-            "do that in the agent, which gets it beside the record."
+            f"The {event.given_as} function {what}, which is not allowed: the function runs "
+            "outside any transaction and runs again after a crash. Nothing was sent or written. "
+            "Return the data from the function, and send or write it in the agent, which receives "
+            "it with the record."
         )
 
 
@@ -279,11 +280,12 @@ def refuse_reading_ahead(event: object, table: str) -> None:
     """Refuse to read a table in such a function."""
     if isinstance(event, AheadEvent):
         raise ConfigError(
-            f"A function given as {event.given_as} reads table {table}. It runs before the agent "
-            "has processed the records in front, so it would get a state without them. Read the "
-            "table in the agent. If the call needs the value, let one agent send it on with the "
-            "record, and call for the records of that topic. For a table that these records do not "
-            f"change, ask for what is committed: await {table}.lookup(key)."
+            f"The {event.given_as} function reads table {table}, which is not allowed: the "
+            "function runs before the agent has processed the preceding records, so it would see "
+            "stale state. Read the table in the agent. If the function needs the value, have one "
+            "agent send it with the record to another topic, and use the function on that topic. "
+            "If these records do not change the table, query the committed value: await "
+            f"{table}.lookup(key)."
         )
 
 

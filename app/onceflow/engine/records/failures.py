@@ -323,10 +323,11 @@ class Failures(EndsWithEpoch):
             self.inbox.refused(error)
             return
         present = StaleAttempt(
-            f"{reader.agent} was refused as work of an aborted attempt, but the record that it "
-            f"processes is of the present one: {error} Nothing of its epoch is committed. If the "
-            "agent waits for a task that it started for an earlier record, let it wait for that "
-            "within the earlier record; else report this."
+            f"An operation of {reader.agent} was refused as work of an aborted attempt, although "
+            f"the agent's record belongs to the current transaction: {error} The current "
+            "transaction will not be committed. If the agent awaits a task that it started for an "
+            "earlier record, await the task while processing that earlier record. Otherwise, "
+            "report this as a bug in onceflow."
         )
         present.__cause__ = error
         self.context.fail(present)
@@ -419,7 +420,9 @@ class Failures(EndsWithEpoch):
         if failure.agent in self.policy.given_up(blamed.partition).get(failure.offset, ()):
             self.let_rest(blamed.partition)
         if isinstance(verdict, EndNow):
-            message = "only undecodable records end at once"
+            message = (
+                "only records that cannot be deserialized are dead-lettered or skipped immediately"
+            )
             raise TypeError(message)
         self._abort(blamed.partition, stamp, verdict)
         return verdict.stop_message
@@ -488,28 +491,29 @@ class Failures(EndsWithEpoch):
                     f"{p.topic}-{p.number}": {"read_up_to": position, "wanted": wanted}
                     for p, (position, wanted) in waited.behind.items()
                 },
-                error=f"the epoch was not drained within record_bound_s="
-                f"{self.context.settings.record_bound_s}",
-                meaning="nothing of it is committed; its records are processed again, in smaller "
-                "pieces where several agents read a topic",
-                action="if it repeats, look for what holds these readers up, or raise "
+                error="the records in flight did not finish within "
+                f"record_bound_s={self.context.settings.record_bound_s}",
+                meaning="the transaction is aborted; its records will be reprocessed, in smaller "
+                "runs if several agents read the same topic",
+                action="if this repeats, find out what blocks these agents, or increase "
                 "record_bound_s",
             )
 
     def _never_acknowledged(self) -> Exception:
         return TimeoutError(
-            "the record was handed out by a noack() stream and was not acknowledged within "
-            f"record_bound_s={self.context.settings.record_bound_s} after its epoch was to end. "
-            "Its epoch is aborted and replayed. Call event.ack() for each record, without waiting "
-            "for later ones, which come only in the next epoch."
+            "a record from a noack() stream was not acknowledged within "
+            f"record_bound_s={self.context.settings.record_bound_s} after a commit became due. The "
+            "transaction is aborted and its records will be reprocessed. Call event.ack() for each "
+            "record without waiting for later records, which are delivered only after the commit."
         )
 
     def _too_slow(self) -> Exception:
         return TimeoutError(
-            f"the record took longer than record_bound_s={self.context.settings.record_bound_s}. "
-            "Its epoch is aborted and replayed, and what it sent is dropped. Raise the setting "
-            "for slow agents, or make the agent faster. It cannot wait for later records of "
-            "another stream, nor for what its own sends cause: they come after it."
+            f"the record took longer than record_bound_s={self.context.settings.record_bound_s} "
+            "(the processing timeout). The transaction is aborted, its output is discarded, and "
+            "its records will be reprocessed. Increase the setting or make the agent faster. An "
+            "agent must not wait for later records of another stream or for the results of its own "
+            "sends, because they arrive only after the current record has finished."
         )
 
     def _abandoned(self, reader: Reader) -> None:
@@ -529,8 +533,8 @@ class Failures(EndsWithEpoch):
             LogEvent.EPOCH_ABORTED,
             agent=reader.agent,
             **at,
-            error="a reader failed or was cancelled while it processed a record",
-            meaning="nothing of the epoch is committed; the record is processed again",
+            error="an agent failed or was cancelled while processing a record",
+            meaning="the transaction is aborted, and the record will be reprocessed",
         )
         stamp = self.gate.stamp
         self.inbox.post(ev.RecordFailed(stamp, 0.0, None))

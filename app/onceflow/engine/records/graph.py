@@ -168,10 +168,11 @@ class Graph:
             self.origins.setdefault(topic, set()).update(added)
             if topic in self.before(self.origins[topic]) and self._context.has_event_time:
                 raise ConfigError(
-                    f"Records of {topic} come back to it by way of group_by() or through(). So it "
-                    "has no event time of its own, and tables with grace=, sessions, joins and "
-                    "timers would wait for ever. Nothing was consumed. Let an agent send() them "
-                    f"to {topic} in place of one group_by() or through()."
+                    f"The topology has a cycle: records of {topic} return to that topic through "
+                    "group_by() or through(). Its watermark could never advance, so tables with "
+                    "grace=, session windows, joins and timers would wait forever. No records were "
+                    "processed. Replace one group_by() or through() with an agent that calls "
+                    f"send() on {topic}."
                 )
 
     def before(self, topics: Iterable[str]) -> set[str]:

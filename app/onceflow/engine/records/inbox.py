@@ -120,7 +120,7 @@ class Inbox:
     def machine(self) -> CommitEpochs:
         """The state of the protocol. Only the epoch driver calls ``handle``."""
         if self._machine is None:
-            message = "the commit protocol runs in workers only; start the worker first"
+            message = "transactions are available only in a running worker; start the worker first"
             raise RuntimeError(message)
         return self._machine
 

@@ -260,7 +260,10 @@ def _note_of_mapping(value: dict[Any, Any]) -> Any:
     keys = None
     if {*map(type, value)} - {str}:
         if len({*map(name_of, value)}) < len(value):
-            message = f"two keys of {value!r:.200} are the same in JSON, and one would be lost"
+            message = (
+                f"two keys of {value!r:.200} are identical when encoded as JSON, so one entry "
+                "would be lost"
+            )
             raise ValueError(message)
         keys = _in_runs(_KEYS[type(key)][0] if type(key) in _KEYS else None for key in value)
     is_whole = name == "dict" and members is None and keys is None and _MODEL not in value
@@ -352,8 +355,9 @@ def _model_of(namespace: Any, members: dict[str, Any]) -> Any:
     model = registry.get(namespace)
     if model is None:
         raise ValueDecodeError(
-            f"The value is a {namespace}, a model that this program does not have: it was renamed, "
-            "moved, or is not imported. Give the class this name by namespace=, or import it."
+            f"The value was serialized from the model {namespace}, which this application does not "
+            "define: the class was renamed or moved, or is not imported. Import the class, or set "
+            "namespace= on it to that name."
         )
     for field in cast("Any", model)._options.descriptors.values():  # noqa: SLF001 - Faust's list
         if field.output_name != field.input_name and field.output_name in members:

@@ -82,8 +82,8 @@ class Refusals(EndsWithEpoch):
             LogEvent.FENCED,
             commit_epoch=commit_epoch,
             error=str(error),
-            meaning="another process may own these partitions, or the broker gave this producer "
-            "up; what was committed is read from Kafka before anything else happens",
+            meaning="another worker may own these partitions now, or the broker has expired this "
+            "producer; the worker reads the committed offsets from Kafka before it continues",
         )
 
     async def blame(self, commit_epoch: CommitEpoch, error: OnceflowError) -> ev.SendFailed:
@@ -182,6 +182,6 @@ class Refusals(EndsWithEpoch):
         if not lacking:
             return error
         return ConfigError(
-            f"{error}. We lack the right to WRITE to the topic {', '.join(lacking)}: give it to "
-            "the user of this worker"
+            f"{error}. The WRITE ACL is missing for: {', '.join(lacking)}. Grant it to this "
+            "worker's Kafka user. See app/docs/reference/kafka.md"
         )

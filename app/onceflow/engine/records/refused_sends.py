@@ -71,8 +71,9 @@ class RefusedSends:
             refused = classify(error, f"send to {topic}")
             if isinstance(refused, SerializationError) and suspected is None:
                 refused = ProcessingError(
-                    f"{refused}. It was sent by on_window_close, so that no record is to blame: "
-                    "the window is closed again when the worker starts. Correct the callback"
+                    f"{refused}. The rejected record was sent by on_window_close, so there is no "
+                    "input record to dead-letter. The window will be closed again when the worker "
+                    "restarts. Fix the callback"
                 )
             if isinstance(refused, (RecordError, ConfigError)):
                 self.found.append(Refused(refused, suspected))
@@ -85,11 +86,11 @@ class RefusedSends:
         if refused > 1:
             partition, offset = letter.blamed.partition, letter.blamed.offset
             raise ConfigError(
-                f"The topic {topic} refuses every dead letter, also one with nothing but the "
-                f"coordinates of {partition.topic}[{partition.number}] offset {offset}. That "
-                "record is not committed and comes first at the next start. Let the topic take "
-                "records without a key (cleanup.policy=delete) and of some kilobytes "
-                "(max.message.bytes)."
+                f"The dead-letter topic {topic} rejects every record, even one that holds only the "
+                f"location {partition.topic}[{partition.number}] offset {offset}. That input "
+                "record was not committed and will be processed first after a restart. Configure "
+                "the topic to accept records without a key (cleanup.policy=delete) and records of "
+                "a few kilobytes (max.message.bytes)."
             )
         return not refused
 

@@ -55,10 +55,11 @@ class SchemaFormat(NamingCodec):
 
     def _refused(self) -> ConfigError:
         return ConfigError(
-            f"A serializer with schemas ({self.kind}) belongs to a topic, whose records are sent "
-            'with await: app.topic("orders", value_serializer="avro"). Nothing was written. Tables '
-            "have none, so that a new schema moves no key. send_soon() cannot wait for the "
-            "registry, nor can a single send choose a serializer."
+            f"A Schema Registry serializer ({self.kind}) can only be set on a topic, as in "
+            'app.topic("orders", value_serializer="avro"), and its sends must be awaited. '
+            "Nothing was written. It cannot be used for a table (a new schema could move a key), "
+            "with send_soon() (which cannot wait for the registry), or as the serializer of a "
+            "single send. See app/docs/schema-registry.md."
         )
 
     def _loads(self, s: bytes) -> Any:
@@ -101,10 +102,10 @@ def check_passed_on(source: Any, target: Any) -> None:
     if before == after or "raw" in {before, after} or not (_has(before) or _has(after)):
         return
     raise ConfigError(
-        f"A stream of {source} passes its values on to {target} as they are (group_by, through), "
-        f"and these topics have the serializers {before!r} and {after!r}: nobody could read them "
-        "there. Nothing was consumed. Give both topics the same one, or send in the agent: "
-        "await topic.send(key=..., value=...)."
+        f"group_by() or through() copies values unchanged from {source} to {target}, but the "
+        f"topics have different serializers ({before!r} and {after!r}), so the copies could not be "
+        "deserialized. No records were processed. Use the same serializer for both topics, or send "
+        "from the agent: await topic.send(key=..., value=...)."
     )
 
 
@@ -178,11 +179,11 @@ class SchemaPart:
         try:
             prefix = schemas.known_prefix(value)
             if prefix not in schemas.protobufs:
-                message = f"it is no message of Protobuf, and {self._topic} has {wanted}"
+                message = f"it is not a Protobuf message, but {self._topic} expects {wanted}"
                 raise ValueError(message)
             found, at = schemas.protobufs[prefix].locate(value, len(prefix), wanted)
             if found.full_name != wanted:
-                message = f"it is a {found.full_name}, and {self._topic} has {wanted}"
+                message = f"it is a {found.full_name}, but {self._topic} expects {wanted}"
                 raise ValueError(message)
             return parsed(self._kind, value[at:])
         except UNREADABLE as error:

@@ -108,7 +108,7 @@ class SchemaWait:
     def why(self) -> str:
         """Why records wait, for the worker's health; empty while the registry answers."""
         trouble = next(iter(self._troubles.values()), "")
-        return trouble and f"records wait for their schemas: {trouble}"
+        return trouble and f"records are waiting for their schemas: {trouble}"
 
     async def start(self) -> None:
         """Return when the registry has answered, if a topic needs it."""
@@ -171,6 +171,7 @@ class SchemaWait:
                 LogEvent.PARTITIONS_HELD_BACK,
                 partitions=sorted(f"{each.topic}-{each.number}" for each in held),
                 error=str(error),
-                meaning="their records need a schema that is not known yet; the others go on",
+                meaning="these partitions are paused until a schema that their records need has "
+                "been fetched; other partitions continue",
             )
         self._troubles[prefix] = str(error)

@@ -238,9 +238,9 @@ class Sender(EndsWithEpoch):
     def _without_key(self, topic: str) -> SerializationError:
         return self._not_taken(
             topic,
-            f"A record for {topic} has no key, and the topic is compacted: the broker refuses "
-            "it, again at every replay. Nothing of it was sent. Give it a key, or the topic "
-            "cleanup.policy=delete.",
+            f"A record for {topic} has no key, but the topic is compacted, so the broker would "
+            "reject the record on every retry. The record was not sent. Send it with a key, or "
+            "set cleanup.policy=delete on the topic.",
         )
 
     def _not_taken(self, topic: str, why: str) -> SerializationError:
@@ -290,11 +290,11 @@ class Sender(EndsWithEpoch):
         if is_own and agent.reader is None:
             return
         error = OutsideRecord(
-            f"An agent sends to {topic} from outside of its records: from a task that it started "
-            "before its first record, or because it reads its stream by other tasks, as with "
-            "asyncio.wait_for(anext(...)). After an abort the send would be made twice, so nothing "
-            "was sent. Send within `async for`, read lists with take(n, within), or send with "
-            "delivery='at_least_once'."
+            f"An agent sends to {topic} outside the processing of a record: either from a task "
+            "that it started before its first record, or because it reads its stream in another "
+            "task, as asyncio.wait_for(anext(...)) does. Nothing was sent, because the send would "
+            "be duplicated after an abort. Send inside the `async for` loop, use take(n, within) "
+            "to read with a timeout, or send with delivery='at_least_once'."
         )
         if not is_own and not (agent.reader is not None and agent.reader.done()):
             # Perhaps nothing awaits that task, and the send would be missing silently.
@@ -309,18 +309,18 @@ class Sender(EndsWithEpoch):
             if ahead_ms > bound_ms:
                 raise self._not_taken(
                     topic,
-                    f"The timestamp of a record for {topic} is {ahead_ms / 1000:.0f} s ahead of "
-                    f"the clock; the broker refuses more than some {bound_ms / 1000:.0f} s "
-                    "(message.timestamp.after.max.ms of the topic), again at every replay. "
-                    "Nothing of it was sent. Correct the timestamp, or leave it out.",
+                    f"The timestamp of a record for {topic} is {ahead_ms / 1000:.0f} s in the "
+                    f"future. The broker allows about {bound_ms / 1000:.0f} s (the topic's "
+                    "message.timestamp.after.max.ms) and would reject the record on every retry. "
+                    "The record was not sent. Fix the timestamp or omit it.",
                 )
         elif self.behind_max_ms and -ahead_ms > self.behind_max_ms.get(topic, float("inf")):
             raise self._not_taken(
                 topic,
-                f"The timestamp of a record for {topic} is {-ahead_ms / 1000:.0f} s behind the "
-                "clock; the broker refuses what is older than message.timestamp.before.max.ms of "
-                "the topic, again at every replay. Nothing of it was sent. Raise that bound, or "
-                "send the record with the present time.",
+                f"The timestamp of a record for {topic} is {-ahead_ms / 1000:.0f} s in the past, "
+                "more than the topic's message.timestamp.before.max.ms allows, so the broker "
+                "would reject the record on every retry. The record was not sent. Increase that "
+                "limit, or send the record with the current time.",
             )
         return timestamp_ms
 
@@ -344,7 +344,7 @@ class Sender(EndsWithEpoch):
     ) -> Awaitable[RecordMetadata]:
         if delivery != "at_least_once":
             raise ConfigError(
-                f"delivery={delivery!r} is unknown. Nothing was sent. Use 'exactly_once' (the "
+                f"Unknown delivery={delivery!r}. Nothing was sent. Use 'exactly_once' (the "
                 "default) or 'at_least_once', which sends outside the transaction."
             )
         if self.ended is not None:
@@ -373,9 +373,10 @@ class Sender(EndsWithEpoch):
             )
         if len(self.waiting) >= PENDING_SENDS_MAX:
             raise OutsideRecord(
-                f"{PENDING_SENDS_MAX} sends without a record wait for a commit; the send to "
-                f"{topic} was refused, so that memory stays bounded. Await the sends of timers, "
-                "tasks and views, and check why nothing is committed (/health/ready)."
+                f"{PENDING_SENDS_MAX} sends from outside agents are already waiting for a commit, "
+                f"so the send to {topic} was rejected to limit memory use. Await the sends in "
+                "timers, tasks and web views, and check /health/ready to see why the worker is not "
+                "committing."
             )
         check_bytes(topic, key, value)
         if timestamp_ms is None:
@@ -561,9 +562,10 @@ class Sender(EndsWithEpoch):
         for entry in entries:
             entry.fail(
                 OutcomeUnknown(
-                    f"Whether the send to {entry.topic} was committed cannot be told: the answer "
-                    "to its commit was lost together with all partitions. Read the topic to find "
-                    "out, and send it again if it is missing."
+                    f"It is unknown whether the send to {entry.topic} was committed: the response "
+                    "to the commit was lost, and this worker no longer owns a partition that "
+                    "records the result. Check the topic, and send the record again if it is "
+                    "missing."
                 )
             )
 
@@ -609,9 +611,9 @@ def sender_of(app: AppT) -> Sender:
 
 def _finished(topic: str) -> OutsideRecord:
     return OutsideRecord(
-        f"A send to {topic} belongs to a record that is finished already, such as from a "
-        "task started by the agent. Its epoch may be committed, so nothing was sent. "
-        "Await the work inside the agent, or send with delivery='at_least_once'."
+        f"A send to {topic} happened after its input record had finished processing, for example "
+        "in a task that the agent did not await. Nothing was sent, because the record may already "
+        "be committed. Await the work inside the agent, or send with delivery='at_least_once'."
     )
 
 
@@ -651,14 +653,15 @@ def _header_list(topic: str, headers: Any) -> list[tuple[str, bytes | None]] | N
             plain = value.encode() if isinstance(value, str) else value
         except UnicodeEncodeError as error:
             raise SerializationError(
-                f"Header {name!r} of a record for {topic} has text that UTF-8 does not have, such "
-                f"as half of an emoji: {error.object!r:.200}. Nothing of it was sent. Replace that "
-                "part, or send the value as bytes."
+                f"Header {name!r} of a record for {topic} cannot be encoded as UTF-8 because it "
+                f"contains an unpaired surrogate, such as half of an emoji: {error.object!r:.200}. "
+                "The record was not sent. Replace that character, or send the value as bytes."
             ) from error
         if plain is not None and not isinstance(plain, bytes):
             raise SerializationError(
-                f"Header {name!r} of a record for {topic} is a {type(value).__name__}; Kafka takes "
-                "bytes, text and None. Nothing of it was sent. Encode the value."
+                f"Header {name!r} of a record for {topic} has the type {type(value).__name__}; "
+                "header values must be bytes, str or None. The record was not sent. Encode the "
+                "value first."
             )
         listed.append((str(name), plain))
     return listed or None
@@ -670,8 +673,8 @@ def not_encoded(topic: str, key: Any, value: Any, error: Exception) -> OnceflowE
         return error
     refused = SerializationError(
         f"A record for {topic} cannot be encoded (key {type(key).__name__}, value "
-        f"{type(value).__name__}): {error!r}. Nothing of it was sent. Give the topic a serializer "
-        "or type that takes such values, or convert them."
+        f"{type(value).__name__}): {error!r}. The record was not sent. Declare the topic with a "
+        "serializer or type that supports these values, or convert them."
     )
     refused.is_lasting = True
     return refused
@@ -681,8 +684,8 @@ def check_name(topic: str) -> None:
     """Raise SerializationError if no topic can have this name, which may come from a record."""
     if _NAME.fullmatch(topic) is None:
         refused = SerializationError(
-            f"No topic can be called {shown(topic)}, so that nothing was sent to it. Names have up "
-            "to 249 letters of ASCII, digits, dots, underscores and hyphens."
+            f"{shown(topic)} is not a valid topic name, so nothing was sent. A topic name has up "
+            "to 249 ASCII letters, digits, dots, underscores and hyphens."
         )
         refused.is_lasting = True
         raise refused
@@ -694,8 +697,8 @@ def check_bytes(topic: str, key: Any, value: Any) -> None:
         if given is not None and not isinstance(given, (bytes, bytearray, str)):
             raise SerializationError(
                 f"The {part} of a record for {topic} is of type {type(given).__name__}, and the "
-                "topic has no serializer that takes it. Nothing of it was sent. Give the topic "
-                f'{part}_serializer="json", or convert it to text.'
+                "topic has no serializer for that type. The record was not sent. Declare the topic "
+                f'with {part}_serializer="json", or convert the {part} to a string.'
             )
 
 

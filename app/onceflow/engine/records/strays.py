@@ -108,10 +108,10 @@ class Strays:
                 partition=run.number,
                 offset=run.offsets[0],
                 belongs_to=number,
-                meaning="its producer did not know yet that the topic has more partitions. It "
-                "takes effect once, behind later records of its key perhaps; readers of the topic "
-                "without onceflow get it twice",
-                action="start producers again that keep old metadata",
+                meaning="the record's producer still used the old partition count, so the record "
+                "is forwarded to the correct partition. It is processed once, but possibly after "
+                "later records with the same key; consumers that do not use onceflow see it twice",
+                action="restart producers that still use the old partition count",
             )
 
 

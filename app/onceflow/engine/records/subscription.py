@@ -96,11 +96,11 @@ class Subscription(FaustTopic):
         if self._codecs is None:
             if not self.is_stock:
                 raise ConfigError(
-                    f"The schema {type(self.schema).__name__} of topic {self} loads or dumps by "
-                    "methods of its own, which take a message per record. So the topic can be "
-                    "sent to and read one by one or with take(), and not by batches(), joins, "
-                    "and tables that follow it. Nothing was consumed. Put the decoding into a "
-                    "codec (faust.Codec) instead: value_serializer="
+                    f"The schema {type(self.schema).__name__} of topic {self} overrides the loads "
+                    "or dumps methods, which need one message object per record. Such a topic "
+                    "supports sends, reading single records and take(), but not batches(), joins "
+                    "or table.follow(). No records were processed. Move the decoding into a codec "
+                    "(faust.Codec) and pass it as value_serializer=."
                 )
             self._codecs = codecs_of(self.app, self.schema, str(self))
         return self._codecs
@@ -164,8 +164,8 @@ class Subscription(FaustTopic):
 def explained(channel: Subscription, value: bytes | None, error: Exception) -> Exception:
     """Return the error with its cause and a remedy, if they are known."""
     message = (
-        f"the record has no value: it deletes its key, and {channel} takes none. Give the topic "
-        "allow_empty=True; the agent then gets None for a deletion"
+        f"the record is a tombstone (it has no value), and {channel} does not accept tombstones. "
+        "Declare the topic with allow_empty=True; the agent then receives None for a tombstone"
         if value is None
         else _cause(channel, value, error)
     )
@@ -179,9 +179,9 @@ def explained(channel: Subscription, value: bytes | None, error: Exception) -> E
 def _cause(channel: Subscription, value: bytes, error: Exception) -> str | None:
     if isinstance(error.__cause__, KeyError) and b'"__faust"' in value:
         return (
-            f"the record names the class {error.__cause__} in its field __faust, and no such class "
-            f"is known here: another program wrote it. Give {channel} value_type= with a Record of "
-            "your own that has these fields"
+            f"the record's __faust field names the class {error.__cause__}, which this application "
+            f"does not define; another program wrote the record. Set value_type= on {channel} to "
+            "your own Record class with the same fields"
         )
     if not is_json(channel.schema.value_serializer or channel.app.serializers.value_serializer):
         return None
@@ -191,8 +191,9 @@ def _cause(channel: Subscription, value: bytes, error: Exception) -> str | None:
         if not value.startswith(b"\0"):
             return None
         return (
-            "the value begins with a zero byte and is no JSON: serializers of a schema registry "
-            f"write so. Give {channel} a codec that reads it, by value_serializer="
+            "the value is not JSON and begins with a zero byte, as the Schema Registry wire format "
+            f"does. Set value_serializer= on {channel} to a serializer that reads that format. See "
+            "app/docs/schema-registry.md"
         )
     model: Any = channel.schema.value_type
     is_model = isinstance(model, type) and issubclass(model, Record)
@@ -203,18 +204,19 @@ def _misfit(model: Any, document: Any) -> str | None:
     """Return why a document does not fit a model, or None."""
     name = model.__name__
     if not isinstance(document, dict):
-        return f"{name} is read from a JSON object, and the value is {shown(document)}"
+        return f"{name} expects a JSON object, but the value is {shown(document)}"
     if "self" in document:
         return (
-            f"the record has a field 'self', which no faust.Record takes, so {name} cannot be made "
-            "of it. Read the topic without value_type=; the agent then gets mappings"
+            "the record has a field 'self', which faust.Record does not support, so it cannot be "
+            f"deserialized as {name}. Declare the topic without value_type=; the agent then "
+            "receives dicts"
         )
     needed = [each.input_name for each in model._options.descriptors.values() if each.required]  # noqa: SLF001 - Faust's description of the class
     missing = [each for each in needed if each not in document]
     if not missing:
         return None
     return (
-        f"{name} needs the fields {', '.join(missing)}, and the record has only "
-        f"{', '.join(document) or 'none'}. Give {name} the shape of the record, or the fields "
-        "defaults"
+        f"the record lacks required fields of {name}: {', '.join(missing)} (its fields: "
+        f"{', '.join(document) or 'none'}). Change {name} to match the record, or give the missing "
+        "fields defaults"
     )

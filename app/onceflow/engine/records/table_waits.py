@@ -91,10 +91,11 @@ class TableWaits:
                 here, there = partition_counts.get(topic), partition_counts[other]
                 if here is not None and here != there:
                     raise TopologyError(
-                        f"Records of {topic} wait for a table that follows {other}, and these "
-                        f"topics have {here} and {there} partitions: a key's value would be on "
-                        "another worker. Nothing was consumed. Let the records go through a topic "
-                        f"with {there} partitions first: group_by(..., topic=...)."
+                        f"{topic} is joined with a table materialized from {other}, but the topics "
+                        f"are not co-partitioned (partition counts {here} and {there}), so a key's "
+                        "entry could be on another worker. No records were processed. Repartition "
+                        "the records first with group_by(..., topic=...), through a topic whose "
+                        f"partition count is {there}. See app/docs/joins.md."
                     )
 
     def arrival(self) -> Arrival:
@@ -150,9 +151,10 @@ class TableWaits:
             topic=topic,
             waited_for=sorted(wait.followers),
             waited_s=wait.wait_ms / 1000,
-            meaning="records go on although the tables of after= may lack changes up to their time",
-            action="look what holds the reading of those topics up, or raise wait=; "
-            "onceflow_waits_given_up_total counts such records",
+            meaning="the wait timed out, so records are processed although the tables in after= "
+            "may lack updates up to the records' event time",
+            action="find out what delays the tables' source topics, or increase wait=; "
+            "onceflow_waits_given_up_total counts the affected records",
         )
 
     def _of(self, partition: Partition, agent: str, since_s: float) -> Followed:

@@ -59,13 +59,18 @@ class TimeSource(NamedTuple):
             place = place.field
         wrong = ""
         if inspect.iscoroutinefunction(place):
-            wrong = "it is an `async def`, and the time is needed before anything waits: use `def`"
+            wrong = (
+                "the function must be a plain `def`, not an `async def`, because timestamps are "
+                "extracted synchronously"
+            )
         elif not (callable(place) or (isinstance(place, str) and all(place.split(".")))):
-            wrong = "it names no field, and is no function of a value"
+            wrong = "expected a field name or a function of the value"
         elif unit not in {None, *UNITS}:
-            wrong = f"time_unit={unit!r} is unknown; use one of {', '.join(UNITS)}"
+            wrong = f"unknown time_unit={unit!r}; use one of {', '.join(UNITS)}"
         if wrong:
-            raise ConfigError(f"time={place!r}: {wrong}. Nothing was consumed.")
+            raise ConfigError(
+                f"time={place!r}: {wrong}. No records were processed. See app/docs/event-time.md."
+            )
         return cls(place, unit, zone)
 
 
@@ -89,10 +94,11 @@ def note_time(context: Context, topic: Subscription, source: TimeSource) -> None
         known = context.times.setdefault(name, made)
         if known.source != source:
             raise ConfigError(
-                f"The topic {name} is declared twice, with time={known.source.place!r} and "
-                f"time={source.place!r}, or with another unit or zone. Its records have one time "
-                "for all who read them. Nothing was consumed. Give both the same, such as one "
-                "function that both modules import, or leave it out at one of them."
+                f"The topic {name} is declared twice with different time=, time_unit= or "
+                f"time_zone= (time={known.source.place!r} and time={source.place!r}). All readers "
+                "of a topic must use the same event time. No records were processed. Pass the same "
+                "arguments in both places (for example, one function that both modules import), or "
+                "omit them in one declaration."
             )
 
 
@@ -224,8 +230,8 @@ class TopicTime:
         except Exception as error:
             why = str(error) if isinstance(error, ValueError) else repr(error)
             message = (
-                f"the record has no event time: {why}. {self._topic} takes it out of the value by "
-                f"time={self.source.place!r}; correct that, or the record"
+                f"the record has no event time: {why}. {self._topic} extracts it from the value "
+                f"with time={self.source.place!r}; fix that argument or the record"
             )
             raise DeserializationError(message) from error
 
@@ -235,8 +241,8 @@ def _check_field(model: Any, name: str) -> None:
     if isinstance(model, type) and issubclass(model, Record) and not hasattr(model, name):
         fields = ", ".join(cast("Any", model)._options.fields)  # noqa: SLF001 - Faust's description of the class
         raise ConfigError(
-            f"time={name!r}: {model.__name__} has no such field. Nothing was consumed. Name one of "
-            f"{fields}."
+            f"time={name!r}: {model.__name__} has no such field. No records were processed. Use "
+            f"one of {fields}."
         )
 
 
@@ -244,8 +250,12 @@ def _member(value: Any, name: str) -> Any:
     """Return a member of a mapping, or an attribute of an object."""
     is_there = name in value if isinstance(value, Mapping) else hasattr(value, name)
     if not is_there:
-        has = f"it has {', '.join(map(str, value)) or 'none'}" if isinstance(value, Mapping) else ""
-        message = f"{name!r} is no field of it; {has or f'it is {value!r:.80}'}"
+        has = (
+            f"its fields: {', '.join(map(str, value)) or 'none'}"
+            if isinstance(value, Mapping)
+            else ""
+        )
+        message = f"the value has no field {name!r}; {has or f'it is {value!r:.80}'}"
         raise ValueError(message)
     return value[name] if isinstance(value, Mapping) else getattr(value, name)
 
@@ -258,6 +268,6 @@ def _zone(name: str) -> tzinfo:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError, TypeError) as error:
         raise ConfigError(
-            f"time_zone={name!r} is unknown here. Nothing was consumed. Give a name such as "
-            '"Europe/Berlin"; if it is right, install the package tzdata.'
+            f"Unknown time_zone={name!r}. No records were processed. Use an IANA name such as "
+            '"Europe/Berlin". If the name is correct, install the tzdata package.'
         ) from error

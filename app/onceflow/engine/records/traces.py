@@ -20,7 +20,7 @@ from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
 if TYPE_CHECKING:
     from onceflow.engine.records.gate import Gate
 
-ABORTED = "this attempt was aborted: its records are processed again"
+ABORTED = "the transaction was aborted; its records will be reprocessed"
 
 
 def is_tracing(sensor: Any) -> bool:

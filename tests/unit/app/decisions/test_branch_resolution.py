@@ -136,7 +136,7 @@ def test_a_row_that_cannot_be_raised_is_looked_at_again_after_a_wait():
 
 @pytest.mark.parametrize(
     ("shown", "why"),
-    [(4, "rows of committed"), (0, "rows of committed"), (9, "Kafka lost commits")],
+    [(4, "committed rows"), (0, "committed rows"), (9, "Kafka lost commits")],
 )
 def test_a_marker_row_behind_or_ahead_of_kafka_is_heuristic(shown, why):
     resolution = begun(p=at(OLD, epoch=6, k=5))

@@ -317,7 +317,7 @@ def test_offsets_that_nobody_of_us_committed_end_the_process(p, q):
     (fail,) = unknown(opened(P, Q)).handle(read(p, q))
     assert isinstance(fail, fx.Fail)
     assert fail.exit_code == 4
-    assert "Somebody changed the group's offsets" in fail.message
+    assert "The group's offsets were changed" in fail.message
 
 
 def test_a_spent_producer_is_replaced_and_the_marker_read_before_the_next_begin():

@@ -37,7 +37,7 @@ def test_a_task_opens_only_when_all_its_partitions_are_here():
 
 
 def test_an_assignment_that_tears_topics_apart_is_refused_with_what_to_do():
-    with pytest.raises(TopologyError, match=r"clicks\[1\] went to another") as refused:
+    with pytest.raises(TopologyError, match=r"another worker was assigned clicks\[1\]") as refused:
         check_assignment(some(("orders", 1)), COUNTS)
     for part in ("orders", "4 partitions each", "range assignor", "same topics"):
         assert part in str(refused.value)

@@ -51,7 +51,7 @@ def test_nothing_is_late_while_the_clock_is_unknown():
 
 
 def test_a_negative_grace_is_refused():
-    with pytest.raises(ConfigError, match="how late they may be"):
+    with pytest.raises(ConfigError, match="is negative"):
         GraceWindows(HoppingWindows(10, 10), -1)
 
 

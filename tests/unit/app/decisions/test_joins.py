@@ -78,9 +78,9 @@ def test_kinds_keep_what_those_of_sql_do():
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [
-        ((5, 0, 0), "end before its start"),
-        ((0, 5, -1), "grace of -0.001 s"),
-        ((0, 10**18), "Give seconds"),
+        ((5, 0, 0), "ends before it starts"),
+        ((0, 5, -1), "grace period of -0.001 s"),
+        ((0, 10**18), "interval in seconds"),
     ],
 )
 def test_what_could_not_be_is_refused(arguments, why):

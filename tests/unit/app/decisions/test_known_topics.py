@@ -19,8 +19,8 @@ def look(grown=None, known=LEFT, **found):
 @pytest.mark.parametrize(
     ("found", "advised"),
     [
-        ({"orders": KnownTopic("id-3", 2)}, "The topic orders was deleted and made again"),
-        ({"log": KnownTopic("id-3", 2)}, "The topic log was deleted and made again"),
+        ({"orders": KnownTopic("id-3", 2)}, "The topic orders was deleted and recreated"),
+        ({"log": KnownTopic("id-3", 2)}, "The topic log was deleted and recreated"),
         ({"log": KnownTopic("id-1", 4)}, "onceflow rescale MODULE:APP log=4 --execute"),
         ({"log": KnownTopic("id-1", 3)}, "log=4 --execute"),
     ],

@@ -114,7 +114,7 @@ def test_empty_metadata_are_those_of_a_group_that_onceflow_never_wrote(metadata)
     ],
 )
 def test_metadata_that_are_not_understood_are_data_at_risk(metadata):
-    with pytest.raises(DataAtRisk, match="resuming could lose or double"):
+    with pytest.raises(DataAtRisk, match="resuming could lose or duplicate"):
         parse(metadata)
 
 

@@ -46,5 +46,5 @@ def test_none_goes_before_the_table_has_its_time_and_nobody_overtakes(times_ms, 
 def test_topics_that_wait_for_each_other_are_refused():
     check_waits({"a": {"b"}, "b": {"c"}, "d": {"b", "c"}})
     for waits in ({"a": {"a"}}, {"a": {"b"}, "b": {"c"}, "c": {"a", "d"}}):
-        with pytest.raises(ConfigError, match="Records of a wait for a table that follows it"):
+        with pytest.raises(ConfigError, match="circular dependency: records of a wait"):
             check_waits(waits)

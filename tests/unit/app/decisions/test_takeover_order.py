@@ -120,7 +120,7 @@ def test_without_a_committed_offset_the_reset_policy_decides_once(policy, start)
     assert machine.answer(td.Restored()) == td.ReadyToClaim({P: Start(Offset(start), is_new=True)})
 
 
-@pytest.mark.parametrize(("offset", "why"), [(19, "are gone"), (101, "truncated or recreated")])
+@pytest.mark.parametrize(("offset", "why"), [(19, "were deleted"), (101, "truncated or recreated")])
 def test_a_committed_offset_outside_the_log_is_data_at_risk(offset, why):
     machine = takeover()
     machine.answer(td.LastMarkersRead({P: at(offset, OWN)}))

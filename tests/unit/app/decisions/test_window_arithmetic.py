@@ -63,12 +63,12 @@ def test_a_record_lies_in_as_many_windows_as_the_size_has_steps():
 
 @pytest.mark.parametrize(("size", "step"), [(0.5, 0.5), (3, 1.5), (1, 0.5), (0, 1), (-1, 1)])
 def test_sizes_that_faust_cannot_count_in_are_refused_with_the_reason(size, step):
-    with pytest.raises(ConfigError, match="count in whole seconds"):
+    with pytest.raises(ConfigError, match="are in whole seconds"):
         HoppingWindows(size, step)
 
 
 def test_a_negative_expiry_is_refused():
-    with pytest.raises(ConfigError, match="use 0 to keep them for ever"):
+    with pytest.raises(ConfigError, match="0 to keep them forever"):
         HoppingWindows(10, 10, -1)
 
 

@@ -100,7 +100,7 @@ def test_a_foreign_spelling_stays_a_key_of_its_own(key):
     ],
 )
 def test_a_key_that_is_not_windowed_is_refused_by_name(key):
-    with pytest.raises(DeserializationError, match="not of a windowed table"):
+    with pytest.raises(DeserializationError, match="format of a windowed table"):
         from_changelog(key)
 
 

@@ -59,7 +59,7 @@ def test_pieces_are_bounded_in_bytes_but_never_empty(store):
 
 def test_a_record_without_key_stops_the_restore_before_anything_is_written(store):
     loader = RestoreLoader(store, "counts", KeyLayout.PLAIN)
-    with pytest.raises(DeserializationError, match="without key"):
+    with pytest.raises(DeserializationError, match="without a key"):
         loader.load([b"a", None], [b"1", b"2"], 2, now_ms=2_000)
     assert store.changelog_position("counts") is None
     assert list(store.scan("counts")) == []

@@ -308,9 +308,9 @@ def test_a_removed_table_that_comes_back_late_is_too_old(path):
 def test_a_directory_that_is_not_a_store_is_never_emptied(path):
     path.mkdir(parents=True)
     (path / "thesis.txt").write_text("three years of work")
-    with pytest.raises(ConfigError, match="not a store of onceflow"):
+    with pytest.raises(ConfigError, match="not an onceflow state store"):
         open_store(path)
-    with pytest.raises(ConfigError, match="not a store of onceflow"):
+    with pytest.raises(ConfigError, match="not an onceflow state store"):
         StoreDirectory(path).remove()
     assert (path / "thesis.txt").read_text() == "three years of work"
 
@@ -318,7 +318,7 @@ def test_a_directory_that_is_not_a_store_is_never_emptied(path):
 def test_removing_takes_a_closed_store_and_refuses_an_open_one(path):
     fill(path)
     store = open_store(path)
-    with pytest.raises(ConfigError, match="open already"):
+    with pytest.raises(ConfigError, match="already open"):
         StoreDirectory(path).remove()
     assert store.get("counts", b"a") == b"1"
     store.close()
@@ -340,7 +340,7 @@ def test_a_store_of_another_process_is_refused_by_path(path):
     )
     try:
         assert holder.stdout.readline() == b"open\n"
-        with pytest.raises(ConfigError, match="data directory of its own") as refused:
+        with pytest.raises(ConfigError, match="its own data directory") as refused:
             open_store(path, identity=IDENTITY._replace(app="bank"))
         assert str(path) in str(refused.value)
     finally:

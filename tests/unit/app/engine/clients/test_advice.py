@@ -115,7 +115,7 @@ async def test_a_changelog_that_no_topic_of_the_app_could_feed_is_refused(tmp_pa
     log = made_by_others(orders=2, advised_spent_changelog=3)
     refused = await run(Program(), log, tmp_path)
     assert "Table spent has 3 partitions" in refused
-    assert "Nothing was made or consumed. Give the table partitions=2" in refused
+    assert "no records were processed. Give the table partitions=2" in refused
 
 
 async def test_a_repartition_topic_keeps_the_partitions_that_it_has(tmp_path):
@@ -129,7 +129,7 @@ CHANGELOG_ADVICE = {
         f"{DEFAULT} partitions as before",
         Program(of_table={"partitions": DEFAULT}, grouping={"partitions": DEFAULT}),
     ),
-    "another name": ("another name", Program("spent-anew", of_table={"partitions": 1})),
+    "another name": ("a new name", Program("spent-anew", of_table={"partitions": 1})),
 }
 
 
@@ -146,7 +146,7 @@ async def test_a_write_from_a_source_of_other_partitions(tmp_path):
     """The changelog exists here, so that nothing is said before the first write."""
     topics = {"orders": 1, "advised_spent_changelog": DEFAULT}
     refused = await run(Program(), made_by_others(**topics), tmp_path / "first")
-    assert "another name and partitions=1" in refused
+    assert "a new name and partitions=1" in refused
     anew = Program("spent-anew", of_table={"partitions": 1})
     assert await run(anew, made_by_others(**topics), tmp_path / "second") == [5]
 

@@ -20,5 +20,5 @@ async def test_a_kafka_that_does_not_answer_yet_is_told_with_the_next_step(
     monkeypatch.setattr(MemoryAdmin, "cluster_id", answer_when_it_is_told)
     async with TopologyDriver(onceflow.App("awaiting"), tmp_path):
         pass
-    assert "No Kafka answers at localhost:9092 yet; the worker waits." in caplog.text
+    assert "Kafka is not reachable at localhost:9092 yet; the worker keeps trying." in caplog.text
     assert "onceflow kafka start" in caplog.text

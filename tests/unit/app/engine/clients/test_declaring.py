@@ -118,7 +118,7 @@ async def test_a_topic_of_the_apps_own_has_to_fit(make):
     app.topic("changelog", internal=True)
     await declarations.declare_own("changelog")  # the app names no number
     app.topic("changelog", internal=True, partitions=5)
-    with pytest.raises(TopologyError, match="has 7 partitions, and 5 are needed"):
+    with pytest.raises(TopologyError, match="has 7 partitions, but 5 are now required"):
         await declarations.declare_own("changelog")
 
 
@@ -251,7 +251,7 @@ async def test_what_a_service_imposes_is_taken_where_nothing_is_lost_by_it(make)
 async def test_what_the_app_itself_asks_for_is_not_left_out(make):
     app, declarations = make(Managed(), topic_replication_factor=1)
     app.topic("out", config={"message.timestamp.type": "LogAppendTime"})
-    with pytest.raises(ConfigError, match="Topic out does not exist and could not be made"):
+    with pytest.raises(ConfigError, match="Topic out does not exist and could not be created"):
         await declarations.declare_named()
 
 

@@ -42,5 +42,5 @@ def test_earlier_versions_refuse_what_they_do_not_know():
         for stage in Stage
     }
     assert [stage for stage, number in formats.items() if number != 1] == [Stage.RETURNING]
-    with pytest.raises(DataAtRisk, match="later version"):
+    with pytest.raises(DataAtRisk, match="newer version"):
         decode_growth(EARLIER.replace(b'"format":1', b'"format":3'))

@@ -281,7 +281,7 @@ async def test_a_scan_leaves_what_a_living_worker_has_prepared(tmp_path, path, f
 @pytest.mark.parametrize(
     ("shown", "k", "says", "contradiction"),
     [
-        (2, 5, "restored from an older state", bs.Contradiction.BEHIND),
+        (2, 5, "restored from a backup", bs.Contradiction.BEHIND),
         (7, 5, "Kafka lost commits", bs.Contradiction.AHEAD),
     ],
 )

@@ -68,10 +68,10 @@ async def test_a_sink_that_holds_rows_of_a_stopped_worker_cannot_be_removed(tmp_
     path = tmp_path / "sink.db"
     log = await run(tmp_path, None, [CannotCommit(path)], "a", stop_s=0.4)
     assert handover(log) is Handover.HELD
-    assert "the worker ends while rows are prepared in its sinks" in caplog.text
+    assert "the worker is exiting with prepared transactions in its sinks" in caplog.text
     assert len(prepared_branches(path)) == 1
     for others in ([], [SqliteParticipant(tmp_path / "other.db", "other")]):
-        with pytest.raises(WorkerFailed, match="does not have any more: lite") as refused:
+        with pytest.raises(WorkerFailed, match="configured in this application: lite") as refused:
             await run(tmp_path, log, others)
         assert refused.value.exit_code == 2
     log = await run(tmp_path, log, [SqliteParticipant(path)])

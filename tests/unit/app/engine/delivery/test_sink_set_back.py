@@ -80,7 +80,7 @@ async def test_a_sink_that_lost_committed_rows_ends_the_worker_before_it_takes_m
         await driver.feed("words", "a", partition=0)
         await driver.settle()
         await driver.feed("words", "b", partition=0)
-        with pytest.raises(OnceflowError, match="shows epoch 0 of") as lost:
+        with pytest.raises(OnceflowError, match="shows epoch 0 as the last commit of") as lost:
             await driver.settle()
     assert lost.value.exit_code == 4
     assert committed_rows(path) == []

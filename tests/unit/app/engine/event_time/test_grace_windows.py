@@ -292,20 +292,23 @@ async def test_an_app_without_grace_has_no_clock(tmp_path):
 @pytest.mark.parametrize(
     ("declare", "why"),
     [
-        (lambda app: app.Table("t").tumbling(60, expires=5, grace=5), "neither with expires="),
+        (lambda app: app.Table("t").tumbling(60, expires=5, grace=5), "combined with expires="),
         (lambda app: app.Table("t").tumbling(60, key_index=True, grace=5), "key_index=True"),
-        (lambda app: app.SetTable("t").tumbling(60, grace=5), "sets and global tables"),
-        (lambda app: app.GlobalTable("t").tumbling(60, grace=5), "sets and global tables"),
-        (lambda app: app.Table("t", late="late").tumbling(60), "late= is for windows"),
-        (lambda app: app.Table("t").hopping(60, 10, grace=-1), "how late they may be"),
-        (lambda app: app.Table("t").tumbling(60, grace=5).relative_to_now(), "by the timestamps"),
+        (lambda app: app.SetTable("t").tumbling(60, grace=5), "set tables or global tables"),
+        (lambda app: app.GlobalTable("t").tumbling(60, grace=5), "set tables or global tables"),
+        (lambda app: app.Table("t", late="late").tumbling(60), "late= requires a grace"),
+        (lambda app: app.Table("t").hopping(60, 10, grace=-1), "is negative"),
+        (lambda app: app.Table("t").tumbling(60, grace=5).relative_to_now(), "record timestamps"),
         (
             lambda app: app.Table("t").tumbling(60, grace="soon"),
-            "^Table t: grace='soon' is no time",
+            "^Table t: grace='soon' is not a valid duration",
         ),
-        (lambda app: app.Table("t").tumbling(60, grace=float("inf")), "inf is no time"),
-        (lambda app: app.Table("t", late=5), "5 is not one topic"),
-        (lambda app: app.Table("t", late=app.topic("a", "b")), "is not one topic"),
+        (
+            lambda app: app.Table("t").tumbling(60, grace=float("inf")),
+            "inf is not a valid duration",
+        ),
+        (lambda app: app.Table("t", late=5), "5 is not a single topic"),
+        (lambda app: app.Table("t", late=app.topic("a", "b")), "is not a single topic"),
     ],
 )
 def test_what_cannot_close_for_good_is_refused(declare, why):
@@ -344,7 +347,7 @@ async def test_topics_that_lead_back_to_themselves_are_refused_where_windows_wai
         async for _ in stream.through(orders):
             pass
 
-    refused = pytest.raises(WorkerFailed, match=r"come back to it .* in place of")
+    refused = pytest.raises(WorkerFailed, match=r"return to that topic .* Replace one")
     with nullcontext() if grace is None else refused:
         async with TopologyDriver(app, tmp_path):
             pass
@@ -359,7 +362,7 @@ async def test_a_late_topic_is_refused_for_a_table_without_windows(tmp_path):
         async for _ in stream:
             counts["all"] += 1
 
-    with pytest.raises(WorkerFailed, match="and it has none"):
+    with pytest.raises(WorkerFailed, match="and this table has none"):
         async with TopologyDriver(app, tmp_path) as driver:
             await driver.settle()
 
@@ -378,7 +381,7 @@ async def test_time_that_was_advanced_is_that_of_new_records(tmp_path):
         await driver.settle()
         [copied] = driver.outputs("copies")
         assert copied.timestamp > wall_ms() / 1000 + 86_400
-        with pytest.raises(ConfigError, match="does not go back"):
+        with pytest.raises(ConfigError, match="only move forward"):
             await driver.advance(-1)
 
 

@@ -155,7 +155,7 @@ async def test_a_session_is_read_set_and_deleted(tmp_path):
 @pytest.mark.parametrize(
     ("declare", "why"),
     [
-        (lambda app: app.SetTable("t"), "neither with other windows nor with sets"),
+        (lambda app: app.SetTable("t"), "combined with other windows, set tables"),
         (lambda app: app.GlobalTable("t"), "global tables"),
     ],
 )
@@ -166,11 +166,11 @@ def test_tables_without_sessions_refuse_them(declare, why):
 
 def test_wrong_arguments_and_other_times_are_refused():
     table = onceflow.App("refused").Table("t", default=int)
-    with pytest.raises(ConfigError, match="merge=None is no function"):
+    with pytest.raises(ConfigError, match="merge=None is not a function"):
         table.session(5, merge=None)
-    with pytest.raises(ConfigError, match="gap='soon' is no time"):
+    with pytest.raises(ConfigError, match="gap='soon' is not a valid duration"):
         table.session("soon", merge=operator.add)
-    with pytest.raises(ConfigError, match="timestamps of records"):
+    with pytest.raises(ConfigError, match="use record timestamps"):
         table.session(5, merge=operator.add).relative_to_now()
 
 
@@ -187,7 +187,7 @@ async def test_a_table_that_had_sessions_has_no_other_windows(tmp_path):
 
     second = TopologyDriver(app, tmp_path)
     second._log = first._log
-    with pytest.raises(WorkerFailed, match="stored rows of another kind"):
+    with pytest.raises(WorkerFailed, match="incompatible stored state"):
         await second.__aenter__()
 
 

@@ -224,19 +224,22 @@ async def test_a_value_is_set_but_not_deleted(tmp_path):
 @pytest.mark.parametrize(
     ("declare", "why"),
     [
-        (lambda app: app.Table("t").sliding(60, merge=None), "merge=None is no function"),
+        (lambda app: app.Table("t").sliding(60, merge=None), "merge=None is not a function"),
         (lambda app: app.Table("t").sliding(0.5, merge=max), "whole seconds"),
-        (lambda app: app.Table("t").sliding(60, merge=max, grace=-1), "how late they may be"),
-        (lambda app: app.Table("t").sliding(60, merge=max, grace="soon"), "'soon' is no time"),
-        (lambda app: app.SetTable("t").sliding(60, merge=max), "sets and global tables"),
-        (lambda app: app.GlobalTable("t").sliding(60, merge=max), "sets and global tables"),
+        (lambda app: app.Table("t").sliding(60, merge=max, grace=-1), "is negative"),
+        (
+            lambda app: app.Table("t").sliding(60, merge=max, grace="soon"),
+            "'soon' is not a valid duration",
+        ),
+        (lambda app: app.SetTable("t").sliding(60, merge=max), "set tables, global tables"),
+        (lambda app: app.GlobalTable("t").sliding(60, merge=max), "set tables, global tables"),
         (
             lambda app: app.Table("t", on_window_close=print).sliding(60, merge=max),
-            "do not close",
+            "never close",
         ),
         (
             lambda app: app.Table("t", value_type=bytes).sliding(60, merge=max),
-            "not kept as JSON",
+            "not stored as JSON",
         ),
     ],
 )

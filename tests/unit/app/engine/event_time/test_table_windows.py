@@ -260,7 +260,9 @@ async def test_a_part_of_a_value_is_not_looked_for_among_the_windows(app, tmp_pa
     spent = app.Table("spent", default=dict).tumbling(10)
     driver = TableDriver(app, tmp_path).open()
     with driver.record(timestamp=1):
-        with pytest.raises(TypeError, match=r"spent has windows.*no 'total' .*spent\[key\]\.value"):
+        with pytest.raises(
+            TypeError, match=r"spent is windowed.*no item 'total' .*spent\[key\]\.value"
+        ):
             spent["a"]["total"] += 1
         spent["a"] = {"total": 1}
         assert spent["a"][0.0, 9.9] == spent["a"].value() == {"total": 1}

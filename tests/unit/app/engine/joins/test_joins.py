@@ -273,7 +273,7 @@ async def test_a_join_has_as_many_partitions_as_its_topics(tmp_path):
 
 @pytest.mark.parametrize(
     ("counts", "way_out"),
-    [((2, 4), "go through a topic"), ((4, 4), "Give the join partitions=4")],
+    [((2, 4), "Repartition one topic"), ((4, 4), "Give the join partitions=4")],
 )
 async def test_other_numbers_of_partitions_are_refused(tmp_path, counts, way_out):
     app = onceflow.App("counts")
@@ -289,11 +289,11 @@ async def test_other_numbers_of_partitions_are_refused(tmp_path, counts, way_out
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        ({"within": 5}, "no times"),
-        ({"within": (0, "soon")}, "no times"),
-        ({"within": (5, 0)}, "end before its start"),
-        ({"grace": -1}, "a grace of"),
-        ({"how": "cross"}, "how='cross' is unknown"),
+        ({"within": 5}, "must be durations"),
+        ({"within": (0, "soon")}, "must be durations"),
+        ({"within": (5, 0)}, "ends before it starts"),
+        ({"grace": -1}, "a grace period of"),
+        ({"how": "cross"}, "unknown how='cross'"),
     ],
 )
 def test_wrong_arguments_are_refused(options, why):
@@ -303,7 +303,7 @@ def test_wrong_arguments_are_refused(options, why):
 
 def test_what_cannot_be_joined_is_refused():
     app = make_app()
-    with pytest.raises(ConfigError, match="another name="):
+    with pytest.raises(ConfigError, match="a different name="):
         app.join("orders", "payments", within=(0, 5))
     with pytest.raises(ConfigError, match=r"group_by\(..., topic=...\)"):
         app.join(app.topic("orders").stream(), "payments", within=(0, 5))
@@ -428,7 +428,9 @@ async def test_pairs_that_come_at_once_are_read_in_batches_only(tmp_path):
         async for _ in stream:
             pass
 
-    with pytest.raises(WorkerFailed, match=r"only by `async for batch in stream\.batches"):
+    with pytest.raises(
+        WorkerFailed, match=r"only be read with `async for batch in stream\.batches"
+    ):
         async with TopologyDriver(app, tmp_path):
             pass
 
@@ -445,7 +447,7 @@ async def test_pairs_that_come_at_once_have_one_reader(tmp_path):
     app.agent(pairs.at_once(), name="second")(see)
     with pytest.raises(ConfigError, match=r"app.join\(\) takes topics"):
         app.join(pairs.at_once(), "payments", within=(0, 5))
-    with pytest.raises(ConfigError, match="first, second read the pairs"):
+    with pytest.raises(ConfigError, match=r"several readers \(first, second"):
         async with TopologyDriver(app, tmp_path):
             pass
 

@@ -245,7 +245,7 @@ async def test_tables_without_a_number_have_the_partitions_of_their_topics(by, c
     ]
     write_down(app, tables[0].join(tables[1], by=by))
     if by is None and counts == (3, 5):
-        with pytest.raises(WorkerFailed, match="a-table has 3 partitions, and b-table 5"):
+        with pytest.raises(WorkerFailed, match="a-table has 3 partitions and b-table has 5"):
             await TopologyDriver(app, tmp_path).__aenter__()
         return
     async with TopologyDriver(app, tmp_path) as driver:
@@ -264,14 +264,14 @@ def test_what_cannot_be_joined_is_refused_with_the_way_out():
     others = app.Table("others", partitions=3)
     refused = {
         "takes a table": lambda: orders.join(app.topic("payments")),
-        "with two tables": lambda: orders & others,
+        "To join two tables": lambda: orders & others,
         "orders.join\\(customers": lambda: orders.left_join(Order.cents),
-        "no plain table": lambda: orders.join(app.GlobalTable("everywhere")),
-        "orders has 2 partitions, and others 3": lambda: orders.join(others),
+        "not a plain table": lambda: orders.join(app.GlobalTable("everywhere")),
+        "orders has 2 partitions and others has 3": lambda: orders.join(others),
         "no field 'customer'": lambda: orders.join(others, by="customer"),
         "neither a field nor a function": lambda: orders.join(others, by=3),
-        "'outer' cannot be used with by=": lambda: orders.join(others, by="cents", how="outer"),
-        "'full' cannot be used. .* inner, left, right, outer": lambda: orders.join(
+        "'outer' is not supported with by=": lambda: orders.join(others, by="cents", how="outer"),
+        "'full' is not supported. .* inner, left, right, outer": lambda: orders.join(
             orders, how="full"
         ),
     }
@@ -280,7 +280,7 @@ def test_what_cannot_be_joined_is_refused_with_the_way_out():
             declare()
     orders.join(others, by=Order.customer_id, name="j")
     for name in ("j", "orders"):
-        with pytest.raises(ConfigError, match=f"a table or join {name} already"):
+        with pytest.raises(ConfigError, match=f"A table or join named {name} already"):
             orders.join(others, by="cents", name=name)
 
 
@@ -288,7 +288,7 @@ async def test_a_foreign_key_needs_a_table_that_follows_a_topic(tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     orders = app.Table("orders").follow(app.topic("orders", key_type=str))
     write_down(app, orders.join(app.Table("customers"), by="customer_id"))
-    with pytest.raises(WorkerFailed, match="customers follows no topic"):
+    with pytest.raises(WorkerFailed, match="customers does not follow a topic"):
         async with TopologyDriver(app, tmp_path):
             pass
 
@@ -332,7 +332,7 @@ async def test_right_rows_that_their_keys_have_not_placed_are_refused(tmp_path, 
     write_down(app, orders.join(customers, by="customer_id", name="named"))
     following = TopologyDriver(app, tmp_path)
     following._log = log or following._log
-    with pytest.raises(WorkerFailed, match="Java's producers would put it into another one"):
+    with pytest.raises(WorkerFailed, match="assigns it to a different partition"):
         async with following:
             await feed(following)
 
@@ -369,7 +369,9 @@ async def test_a_join_on_other_terms_needs_another_name(tmp_path, monkeypatch):
     for terms in ({"how": "left"}, {"how": "inner", "by": "cents"}):
         following = TopologyDriver(make_app(**terms), tmp_path)
         following._log = driver._log
-        with pytest.raises(WorkerFailed, match="began with how=inner, by customer_id, and has"):
+        with pytest.raises(
+            WorkerFailed, match="created with how=inner, by customer_id, but now has"
+        ):
             async with following:
                 pass
     following = TopologyDriver(make_app(how="inner", by=Order.customer_id), tmp_path)
@@ -384,7 +386,7 @@ async def test_tables_whose_keys_are_never_equal_are_not_joined(tmp_path, one, o
     left = app.Table("left").follow(app.topic("left", key_type=one))
     right = app.Table("right", key_type=other).follow(app.topic("right"))
     write_down(app, left.join(right))
-    with pytest.raises(WorkerFailed, match="so that none is equal to another"):
+    with pytest.raises(WorkerFailed, match="so they would never match"):
         async with TopologyDriver(app, tmp_path):
             pass
 
@@ -470,7 +472,7 @@ async def test_a_stored_row_on_which_by_fails_is_named(tmp_path, monkeypatch):
     tables[0].join(tables[1], by=lambda order: order.customer_id[0], name="named")
     following = TopologyDriver(app, tmp_path)
     following._log = driver._log
-    with pytest.raises(WorkerFailed, match=r"by= fails for .* in table orders before the join"):
+    with pytest.raises(WorkerFailed, match=r"by= failed for .* in table orders before the join"):
         async with following:
             pass
 
@@ -499,6 +501,6 @@ async def test_results_of_a_join_are_not_where_a_foreign_key_is_looked_for(tmp_p
     app = onceflow.App("shop", topic_partitions=1)
     one, other = (app.Table(name).follow(app.topic(name, key_type=str)) for name in ("a", "b"))
     one.join(app.Table("both").follow(one.join(other)), by="b")
-    with pytest.raises(WorkerFailed, match="both follows another join"):
+    with pytest.raises(WorkerFailed, match="both follows another table-table join"):
         async with TopologyDriver(app, tmp_path):
             pass

@@ -59,7 +59,7 @@ async def test_an_ended_application_refuses_what_it_is_asked(ended):
     app, words, counts, _ = ended
     with pytest.raises(ApplicationEnded, match="bad"):
         await words.send(key="a", value="more")
-    with pytest.raises(Unanswered, match="has ended") as refused:
+    with pytest.raises(Unanswered, match="has stopped") as refused:
         await counts.lookup("good")
     assert refused.value.status == 503
     health = runtime_of(app).health

@@ -156,7 +156,7 @@ async def test_a_store_that_is_not_claimed_yet_gives_no_answer(app, monkeypatch)
     """It has rows before the worker knows the committed positions that belong to them."""
     assert (await ask(app, "spent", "dan"))["as_of"]["after"]
     monkeypatch.setattr(runtime_of(app).inbox.machine, "has_claimed", lambda _: False)
-    with pytest.raises(Unanswered, match="changes hands") as caught:
+    with pytest.raises(Unanswered, match="is being reassigned") as caught:
         await ask(app, "spent", "dan", wait=0)
     assert caught.value.status == 503
 

@@ -311,7 +311,7 @@ async def test_a_run_that_cannot_end_says_what_is_left(tmp_path, monkeypatch):
         runtime = runtime_of(app)
         runtime.inflow.poll.pause([Partition("orders", 0)])
         await driver.feed("orders", 1, key="a", timestamp=3000.0)
-        with pytest.raises(StandsStill, match=r"Left are orders\[0\]: 1"):
+        with pytest.raises(StandsStill, match=r"Waiting for: orders\[0\]: 1"):
             await runtime.ending.reached()
         assert not runtime.ending.is_over
         await runtime.inflow.poll.start_at({Partition("orders", 0): 0})

@@ -92,7 +92,7 @@ async def test_commits_that_are_refused_for_ever_are_told_and_end_the_worker(tmp
         await until(lambda: inbox.is_open and watched.runtime.epochs.work.has_effects())
         assert watched.why() is None
         await watched.during(RED_S)
-        assert "words[0] has input and stays at offset 1" in watched.why()
+        assert "words[0] has unprocessed input and has been at offset 1" in watched.why()
         assert "last error: ILLEGAL_GENERATION" in watched.why()
         assert watched.runtime.health.live().ok
         await watched.leaves(driver)
@@ -106,8 +106,8 @@ async def test_an_unknown_cause_is_told_and_ends_the_worker(tmp_path, monkeypatc
         await driver.feed("words", "a")
         watched.runtime.inflow.inputs[WORDS].lag = 1, 0.0
         await watched.during(RED_S)
-        assert "stays at offset 0" in watched.why()
-        assert "no error was told" in watched.why()
+        assert "has been at offset 0" in watched.why()
+        assert "no error was reported" in watched.why()
         await watched.leaves(driver)
 
 
@@ -119,7 +119,7 @@ async def test_a_group_that_assigns_nothing_any_more_is_told_and_ends_the_worker
         # As Faust does half a second after the start; the same topics bring no new assignment.
         await watched.runtime.membership.subscribe(["words"])
         await watched.during(RED_S)
-        assert "has not told this worker its partitions" in watched.why()
+        assert "waiting for a partition assignment" in watched.why()
         await watched.leaves(driver)
 
 
@@ -145,7 +145,7 @@ async def test_a_takeover_that_never_ends_is_told_and_one_that_restores_is_waite
             watched.runtime.stores.restored += 1
         assert watched.why() is None
         await watched.during(RED_S + LOOK_S_MAX)
-        assert "[0] is not taken over" in watched.why()
+        assert "[0] has been waiting for its takeover" in watched.why()
         restored.set()
         await driver.feed("words", "a")
         await driver.settle()
@@ -159,7 +159,7 @@ async def test_sends_without_a_record_that_are_never_committed_are_told(tmp_path
         refuse_offsets(monkeypatch)
         await watched.app.topic("copies").send(value="by a timer")
         await watched.during(RED_S)
-        assert "sends without a record wait" in watched.why()
+        assert "records sent from outside an agent" in watched.why()
         await watched.leaves(driver)
 
 
@@ -193,7 +193,7 @@ async def test_a_sink_that_is_away_is_told_and_nobody_leaves_for_it(tmp_path):
         watched.runtime.inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
         await until(lambda: watched.runtime.epochs.holding.partitions)
         await watched.during(LEAVES_S * 2)
-        assert "words[0] has input" in watched.why()
+        assert "words[0] has unprocessed input" in watched.why()
         assert "a sink" in watched.why() or "away" in watched.why()
         assert driver._failure is None
 
@@ -377,5 +377,5 @@ async def test_what_waits_behind_other_records_of_a_slow_agent_does_not_stand(tm
             await watched.step()
         # The agent does not go on: what it reads stands, and what waits for it as well.
         await watched.during(RED_S * 2)
-        assert "has input" in watched.why()
+        assert "has unprocessed input" in watched.why()
         await watched.ends(driver)

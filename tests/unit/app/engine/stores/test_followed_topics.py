@@ -125,7 +125,7 @@ async def test_a_new_table_knows_what_was_read_before_it_was_declared(tmp_path, 
         driver._log = log
         async with driver:
             assert driver.table("prices") == {"a": 3, "c": 2, "d": 7}
-        assert ("cannot be read" in caplog.text) == is_first
+        assert ("could not be deserialized" in caplog.text) == is_first
 
 
 @pytest.mark.parametrize("history", [None, 3600])
@@ -212,7 +212,7 @@ async def test_nobody_else_writes_such_a_table(tmp_path, topic):
 
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed(topic, 1, key="a")
-        with pytest.raises(WorkerFailed, match=f"follows changes, and was written for .* {topic}"):
+        with pytest.raises(WorkerFailed, match=f"follows changes and is read-only .* of {topic}"):
             await driver.settle()
 
 
@@ -226,7 +226,7 @@ async def test_a_topic_with_other_partitions_is_refused_at_the_start(tmp_path):
         async for order in stream:
             prices.get(order)
 
-    with pytest.raises(WorkerFailed, match="Table prices has 2 partitions, and the topics"):
+    with pytest.raises(WorkerFailed, match="Table prices has 2 partitions, but the topics"):
         async with TopologyDriver(app, tmp_path):
             pass
 
@@ -234,13 +234,13 @@ async def test_a_topic_with_other_partitions_is_refused_at_the_start(tmp_path):
 async def test_what_cannot_be_followed_is_refused(tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     changes = app.topic("changes", key_type=str)
-    with pytest.raises(ConfigError, match="neither says what its keys are"):
+    with pytest.raises(ConfigError, match="neither declares a key type"):
         app.Table("a").follow("unknown")
     with pytest.raises(ConfigError, match="cannot follow 3"):
         app.Table("b").follow(3)
-    with pytest.raises(ConfigError, match="follows changes already"):
+    with pytest.raises(ConfigError, match="already follows changes"):
         app.Table("c").follow(changes).follow(changes)
     app.Table("d").follow(changes).tumbling(60)
-    with pytest.raises(WorkerFailed, match="Table d follows changes, and has windows or sets"):
+    with pytest.raises(WorkerFailed, match="Table d follows changes, but a windowed table"):
         async with TopologyDriver(app, tmp_path):
             pass

@@ -21,7 +21,7 @@ def test_a_first_start_pins_and_the_next_one_agrees(tmp_path):
 
 def test_a_recreated_topic_is_refused_with_what_to_do(tmp_path):
     Pins(tmp_path, "shop").check("cluster-a", described())
-    with pytest.raises(DataAtRisk, match=r"deleted and made again.*onceflow reset") as raised:
+    with pytest.raises(DataAtRisk, match=r"deleted and recreated.*onceflow reset") as raised:
         Pins(tmp_path, "shop").check("cluster-a", described("id-2"))
     assert raised.value.exit_code == 4
 
@@ -37,13 +37,13 @@ def test_a_cluster_without_an_id_is_known_by_its_topics(tmp_path):
     Pins(tmp_path, "shop").check("", described())
     with pytest.raises(DataAtRisk, match="cluster-a"):
         Pins(tmp_path, "shop").check("cluster-b", described())
-    with pytest.raises(DataAtRisk, match="made again"):
+    with pytest.raises(DataAtRisk, match="recreated"):
         Pins(tmp_path, "shop").check("", described("id-2"))
 
 
 def test_another_cluster_is_refused(tmp_path):
     Pins(tmp_path, "shop").check("cluster-a", described())
-    with pytest.raises(DataAtRisk, match="cluster-a, and this one is cluster-b"):
+    with pytest.raises(DataAtRisk, match=r"cluster-a, but .* the cluster cluster-b"):
         Pins(tmp_path, "shop").check("cluster-b", described())
 
 

@@ -113,7 +113,7 @@ async def test_many_writes_of_a_key_are_one_changelog_record(app, tmp_path):
 def test_writing_outside_of_a_record_is_refused_with_the_way_to_do_it(app, tmp_path):
     table = app.Table("t")
     driver = TableDriver(app, tmp_path).open()
-    with pytest.raises(OutsideRecord, match="Send a record to a topic"):
+    with pytest.raises(OutsideRecord, match="send a record to a topic"):
         table["k"] = 1
     with driver.record() as event:
         event.live = False

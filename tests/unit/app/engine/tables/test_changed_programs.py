@@ -193,7 +193,7 @@ async def test_a_program_that_reads_another_topic_opens_no_window_again(tmp_path
 )
 async def test_tables_do_not_read_rows_of_another_kind(tmp_path, first, second):
     log, *_ = await live(tmp_path, None, first, 10, 1000.0)
-    with pytest.raises(WorkerFailed, match="stored rows of another kind") as refused:
+    with pytest.raises(WorkerFailed, match="incompatible stored state") as refused:
         await live(tmp_path, log, second, 10)
     assert refused.value.exit_code == 2
     await live(tmp_path, log, first, 10, 1001.0)
@@ -225,7 +225,7 @@ async def test_any_bytes_may_be_keys_of_a_plain_table(tmp_path):
 
 async def test_restored_rows_of_another_kind_are_refused(tmp_path):
     log, *_ = await live(tmp_path / "lost", None, plain, 0, 1000.0)
-    with pytest.raises(WorkerFailed, match="give it a new name") as refused:
+    with pytest.raises(WorkerFailed, match=r"give (it|the set table) a new name") as refused:
         await live(tmp_path, log, open_windows, 0)
     assert refused.value.exit_code == 2
 
@@ -246,7 +246,7 @@ async def test_who_changed_the_kind_before_that_was_checked_goes_on(
 
 async def test_a_stored_sum_is_not_taken_for_a_minimum(tmp_path):
     log = None
-    for aggregates, refusal in (("sum", None), ("min", "they have count,sum"), ("mean", None)):
+    for aggregates, refusal in (("sum", None), ("min", "it has count,sum"), ("mean", None)):
         app = onceflow.App("changed", topic_partitions=1)
         told = app.topic("told", value_serializer="json")
         sales = app.windowed_aggregate(
@@ -306,7 +306,9 @@ async def test_a_stored_window_is_not_taken_for_a_longer_one(tmp_path):
         driver = TopologyDriver(app, tmp_path)
         driver._log = log = log or driver._log
         if is_refused:
-            with pytest.raises(WorkerFailed, match="windows of 10000 ms, and this program needs"):
+            with pytest.raises(
+                WorkerFailed, match=r"windows of 10000 ms, but this version .* needs"
+            ):
                 await driver.__aenter__()
             continue
         async with driver:
@@ -372,7 +374,7 @@ async def test_who_waits_in_a_join_does_not_change_sides(tmp_path):
         driver = TopologyDriver(app, tmp_path)
         driver._log = log = log or driver._log
         if sent is None:
-            with pytest.raises(WorkerFailed, match="orders wait in it on the left side"):
+            with pytest.raises(WorkerFailed, match="records of orders on the left side"):
                 await driver.__aenter__()
             continue
         async with driver:

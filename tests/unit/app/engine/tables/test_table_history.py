@@ -140,7 +140,7 @@ async def test_other_tables_and_histories_do_not_read_each_other(tmp_path):
                 await first.feed("changes", Price(1), key="a", timestamp=1000)
             await first.settle()
         second._log = first._log
-        with pytest.raises(WorkerFailed, match="stored rows of another kind"):
+        with pytest.raises(WorkerFailed, match="incompatible stored state"):
             async with second:
                 pass
 
@@ -184,7 +184,7 @@ async def test_one_key_is_asked_as_windows_are(tmp_path):
             seen.append((rate.value(), rate.delta(19), rate.now(), 1 in rates, 2 in rates))
             seen.append((rate.at(datetime.fromtimestamp(1000, UTC)), rates.get(2), of_none.now()))
             for wrong in (None, float("nan"), float("inf"), 1_790_000_000_000):
-                with pytest.raises(ValueError, match="is no time"):
+                with pytest.raises(ValueError, match="is not a valid time"):
                     rate.at(wrong)
 
     async with TopologyDriver(app, tmp_path) as driver:
@@ -194,9 +194,9 @@ async def test_one_key_is_asked_as_windows_are(tmp_path):
         await driver.feed("questions", b"1", timestamp=1019)
         await driver.settle()
         assert seen == [(1005.5, 1000.5, 1020.5, True, False), (1000.5, 0.0, 0.0)]
-        with pytest.raises(NotImplementedError, match="by the topic that they follow"):
+        with pytest.raises(NotImplementedError, match="from the topic that it follows"):
             rates.parts[0].cell(1)
-        with pytest.raises(HistoryGone, match="rates: the value of 2 at 5 is not known"):
+        with pytest.raises(HistoryGone, match="rates: the value of 2 at 5 is no longer available"):
             rates[2].at(5)
         assert rates[1].now() == rates[1].value() == 1020.5
         assert dict(rates.items()) == {1: 1020.5}
@@ -224,7 +224,7 @@ async def test_a_list_of_records_has_no_time_of_its_own(tmp_path):
         assert seen == [[1000, 1010]]
         for at in (1009, 1011):
             await driver.feed("questions", b"1", timestamp=at)
-        with pytest.raises(WorkerFailed, match="that has a list or batch of records"):
+        with pytest.raises(WorkerFailed, match="processing a list or batch of records"):
             await driver.settle()
 
 
@@ -232,10 +232,10 @@ async def test_what_a_history_does_not_go_with_is_refused(tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     with pytest.raises(ConfigError, match="Table a: a history of -1"):
         app.Table("a", history=-1)
-    with pytest.raises(ConfigError, match="are for windows"):
+    with pytest.raises(ConfigError, match="apply to windowed tables"):
         app.Table("b", history=60, late="late")
-    with pytest.raises(ConfigError, match="goes with no windows"):
+    with pytest.raises(ConfigError, match="cannot be combined with windows"):
         app.Table("c", history=60).tumbling(10)
-    with pytest.raises(WorkerFailed, match="Table c has history=, and follows no topic"):
+    with pytest.raises(WorkerFailed, match="Table c has history= but does not follow a topic"):
         async with TopologyDriver(app, tmp_path):
             pass

@@ -182,9 +182,9 @@ def test_serializers_that_are_not_json_are_refused(app):
 
 
 def test_a_record_that_is_no_operation_is_an_error():
-    with pytest.raises(DeserializationError, match="no operation"):
+    with pytest.raises(DeserializationError, match="not a set operation"):
         fold_operations([b'"plain"'], [b"1"], windowed=False)
-    with pytest.raises(DeserializationError, match="no operation"):
+    with pytest.raises(DeserializationError, match="not a set operation"):
         fold_operations([b'[1,"k"]'], [None], windowed=False)
 
 

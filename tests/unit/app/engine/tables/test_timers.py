@@ -296,9 +296,9 @@ async def test_an_empty_value_is_one(tmp_path):
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        ({"grace": "soon"}, "'soon' is no time"),
-        ({"grace": -1}, "before their time"),
-        ({"clock": "sun"}, "clock='sun' is none"),
+        ({"grace": "soon"}, "'soon' is not a valid duration"),
+        ({"grace": -1}, "would fire early"),
+        ({"clock": "sun"}, "clock='sun' is not a valid clock"),
     ],
 )
 def test_wrong_arguments_are_refused(options, why):
@@ -307,12 +307,12 @@ def test_wrong_arguments_are_refused(options, why):
 
 
 def test_timers_need_a_callback():
-    with pytest.raises(ConfigError, match="on_due=None is no function"):
+    with pytest.raises(ConfigError, match="on_due must be a function"):
         onceflow.App("refused").Timers("t", on_due=None)
 
 
 def test_timers_have_no_windows():
-    with pytest.raises(ConfigError, match="have no windows"):
+    with pytest.raises(ConfigError, match="cannot be windowed"):
         onceflow.App("refused").Timers("t", on_due=print).tumbling(60)
 
 
