@@ -50,7 +50,7 @@ def answered(event: object, kind: type[Answer]) -> Answer:
     """Return the event that answers an effect."""
     invariant(
         isinstance(event, kind),
-        "INV-TAKEOVER-2: only what was asked for is answered",
+        "INV-TAKEOVER-2: a response must match the pending request",
         asked=kind,
         event=event,
     )
@@ -298,7 +298,7 @@ def resolve_branches(
             is_raised = bool(answered(event, MarkersRaised))
     invariant(
         is_raised and not listed,
-        "INV-2PC-4: after recovery no branch of a superseded incarnation remains",
+        "INV-2PC-4: no branch of a superseded incarnation may remain after recovery",
         listed=listed,
         unreleased=held,
     )
@@ -335,7 +335,7 @@ def _end_listed(
     roll_backs = listed - commits
     invariant(
         all(at[1].incarnation in fenced | {own} for at in roll_backs),
-        "INV-2PC-3: absence of a marker is concluded only after its incarnation is fenced",
+        "INV-2PC-3: a marker may be treated as absent only after its incarnation is fenced",
         roll_backs=roll_backs,
         fenced=fenced,
     )
@@ -391,34 +391,34 @@ def not_configured(markers: Iterable[Marker], configured: AbstractSet[str]) -> s
         gone = sorted(frozenset(marker.participants) - configured)
         if gone and marker.released is not Handover.RELEASED:
             return (
-                f"worker {marker.incarnation} wrote into sinks that this app does not have any "
-                f"more: {', '.join(gone)}. When it left these partitions, the rows of its last "
-                f"epoch may not have been finished there, and nobody would finish them. Nothing "
-                f"was consumed. Start the app with these sinks again, stop its workers one after "
-                f"the other, then remove them."
+                f"worker {marker.incarnation} wrote to sinks that are no longer configured in this "
+                f"application: {', '.join(gone)}. Its last transaction may still be in doubt in "
+                "those sinks, and no worker would resolve it. No records were processed. Start the "
+                "application with these sinks again, stop its workers one at a time, then remove "
+                "the sinks."
             )
     return None
 
 
 def _behind(participant: str, expected: BranchId, shown: CommitEpoch) -> HeuristicFound:
     message = (
-        f"the sink {participant} shows epoch {shown} of worker {expected.incarnation}, but Kafka "
-        f"committed its epoch {expected.commit_epoch}, and no prepared branch of it is left: rows "
-        f"of committed records are missing in the sink. It was restored from an older state, "
-        f"failed over without its prepared transactions, or somebody rolled one back by hand. "
-        f"Going on would hide the loss. Stop all workers, compare the sink with the topics, then "
-        f"decide by hand."
+        f"the sink {participant} is at epoch {shown} of worker {expected.incarnation}, but Kafka "
+        f"committed epoch {expected.commit_epoch} and the sink has no prepared transaction for it, "
+        "so committed rows are missing in the sink. The database was restored from a backup or "
+        "failed over without its prepared transactions, or a prepared transaction was rolled back "
+        "manually. Continuing would hide the loss. Stop all workers, compare the sink with the "
+        "topics, and repair it manually. See app/docs/in-doubt.md."
     )
     return HeuristicFound(message, participant, expected, Contradiction.BEHIND)
 
 
 def _ahead(participant: str, shown: BranchId, last: CommitEpoch) -> HeuristicFound:
     message = (
-        f"the sink {participant} shows epoch {shown.commit_epoch} of worker {shown.incarnation}, "
-        f"but the last one with rows that Kafka knows of it is {last}: Kafka lost commits, or the "
-        f"group's offsets were set back. Going on would write rows twice. Stop all workers, find "
-        f"out what happened to the group's offsets, compare the sink with the topics, then decide "
-        f"by hand."
+        f"the sink {participant} is at epoch {shown.commit_epoch} of worker {shown.incarnation}, "
+        f"but according to Kafka that worker's last epoch with sink writes is {last}. Kafka lost "
+        "commits, or the group's offsets were rewound. Continuing would write duplicate rows. Stop "
+        "all workers, find out what happened to the group's offsets, compare the sink with the "
+        "topics, and repair it manually. See app/docs/in-doubt.md."
     )
     return HeuristicFound(message, participant, shown, Contradiction.AHEAD)
 

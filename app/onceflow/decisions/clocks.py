@@ -349,7 +349,7 @@ class TaskClock:
             known_ms = before.inputs[partition].clock_ms
             invariant(
                 known_ms is None or (clock.clock_ms is not None and clock.clock_ms >= known_ms),
-                "INV-CLOCK-1: event time never goes back",
+                "INV-CLOCK-1: the watermark must never decrease",
                 partition=partition,
                 before=known_ms,
                 after=clock.clock_ms,

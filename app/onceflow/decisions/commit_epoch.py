@@ -141,7 +141,7 @@ def is_late(event: EpochEvent, stamp: Stamp, begun: CommitEpoch) -> bool:
         case ev.OfEpoch():
             invariant(
                 event.commit_epoch <= begun,
-                "INV-EPOCH-6: nothing is reported of an epoch that was not begun",
+                "INV-EPOCH-6: no event may refer to an epoch that has not begun",
                 reported=event.commit_epoch,
                 begun=begun,
             )
@@ -231,7 +231,7 @@ class CommitEpochs:
         handler = self.TRANSITIONS.get(key)
         invariant(
             handler is not None,
-            "INV-EPOCH-6: only events that the state allows",
+            "INV-EPOCH-6: an event must be valid in the current state",
             state=self.state,
             event=event,
         )
@@ -320,7 +320,9 @@ class CommitEpochs:
 
     def _settle(self) -> list[EpochEffect]:
         """Fulfil the requests that came during the last epoch, in the one order that is safe."""
-        invariant(self._pending is None, "INV-EPOCH-4: assignments change between epochs only")
+        invariant(
+            self._pending is None, "INV-EPOCH-4: the assignment may change only between epochs"
+        )
         if self._stop_message is not None:
             return self._stop_for_record(self._stop_message)
         wishes = self._wishes
@@ -403,7 +405,8 @@ class CommitEpochs:
         """Begin a transaction, or use a begun one in which nothing happened."""
         invariant(
             self._doubt.question is MarkerQuestion.NONE,
-            "INV-EPOCH-7: after a spent producer the markers are read before the next begin",
+            "INV-EPOCH-7: after a producer is replaced, commit markers must be read before the "
+            "next epoch",
             question=self._doubt.question,
         )
         self._begun_assignment = self.stamp.assignment
@@ -416,7 +419,7 @@ class CommitEpochs:
     def _taken_over(self, event: ev.TakenOver) -> list[EpochEffect]:
         invariant(
             set(event.starts) == self._wishes.joining,
-            "INV-EPOCH-5: exactly the joining partitions are claimed",
+            "INV-EPOCH-5: exactly the newly assigned partitions must be claimed",
             joining=self._wishes.joining,
             starts=event.starts,
         )
@@ -428,7 +431,7 @@ class CommitEpochs:
     def _note_attempt(self, event: ev.NoteAttempt) -> list[EpochEffect]:
         invariant(
             event.partition in self._claimed,
-            "INV-EPOCH-5: attempts are noted on claimed partitions",
+            "INV-EPOCH-5: attempts may be recorded only for claimed partitions",
             partition=event.partition,
         )
         self._noted.add(event.partition)
@@ -463,7 +466,10 @@ class CommitEpochs:
         return self.branch.prepare(self.commit_epoch)
 
     def _decide_records(self, _: ev.Prepared | None = None) -> list[EpochEffect]:
-        invariant(self._pending is not None, "INV-EPOCH-1: only a drained epoch is decided")
+        invariant(
+            self._pending is not None,
+            "INV-EPOCH-1: an epoch must be drained before it is committed or aborted",
+        )
         if self._pending is None:
             return []
         positions = release(self._pending.positions, self._departing())
@@ -474,7 +480,7 @@ class CommitEpochs:
             self._begun
             and self._begun_assignment == self.stamp.assignment
             and not self._wishes.lost,
-            "INV-EPOCH-4: an epoch commits under the assignment that it began under",
+            "INV-EPOCH-4: the assignment must not change between an epoch's start and commit",
             begun=self._begun_assignment,
             present=self.stamp.assignment,
             lost=self._wishes.lost,
@@ -501,7 +507,7 @@ class CommitEpochs:
     def _committed(self) -> list[EpochEffect]:
         """Adopt the positions of the pending transaction, which is committed."""
         pending, self._pending = self._pending, None
-        invariant(pending is not None, "INV-EPOCH-1: only a pending transaction is committed")
+        invariant(pending is not None, "INV-EPOCH-1: only a pending transaction may be committed")
         if pending is None:
             return []
         joined = pending.positions.keys() - self._claimed.keys()

@@ -66,10 +66,10 @@ def check_assignment(
     names = ", ".join(f"{partition.topic}[{partition.number}]" for partition in sorted(lacking))
     raise TopologyError(
         f"partition {task.number} of the co-partitioned topics {', '.join(topics)} "
-        f"({task.partition_count} partitions each) is split between workers: {names} went to "
-        f"another one. Joins and tables would miss records, so nothing was consumed. All workers "
-        f"of a group must subscribe to the same topics and use the range assignor: stop workers "
-        f"that run another version of the application, then start again."
+        f"({task.partition_count} partitions each) is split between workers: another worker was "
+        f"assigned {names}. Joins and tables would miss records, so no records were processed. All "
+        "workers of a group must subscribe to the same topics and use the range assignor. Stop the "
+        "workers that run another version of the application, then start again."
     )
 
 
@@ -127,12 +127,12 @@ def check_tables(
             continue
         number = next(iter(counts.values())) if len(set(counts.values())) == 1 else "..."
         raise TopologyError(
-            f"Table {table} has {count} partitions, and the topics of the agents that use it have "
-            f"others ({_listed(counts)}): a key's state would be on another worker than its "
-            f"records. Nothing was made or consumed. Give the table partitions={number}, as many "
-            "as the topic has whose records change it (and another name, if its changelog exists), "
-            "or repartition that stream: "
-            f"group_by(..., partitions={count})."
+            f"Table {table} has {count} partitions, but the topics of the agents that use it have "
+            f"a different partition count ({_listed(counts)}), so a key's state and its records "
+            "would be on different workers. No topics were created and no records were processed. "
+            f"Give the table partitions={number} to match the topic whose records update it (and a "
+            "new name, if its changelog exists), or repartition that stream with group_by(..., "
+            f"partitions={count}). See app/docs/repartitioning.md."
         )
 
 
@@ -148,13 +148,15 @@ def check_joins(
             way_out = f"Give the join partitions={next(iter(counts.values()))}"
         else:
             way_out = (
-                "Let one of them go through a topic with as many partitions as the other has, by "
-                "stream.group_by(..., topic=...) or stream.through(...), and join that one"
+                "Repartition one topic to the partition count of the other, with "
+                "stream.group_by(..., topic=...) or stream.through(...), and join the "
+                "repartitioned topic"
             )
         raise TopologyError(
-            f"The join {join} has {count} partitions, and its topics have others "
-            f"({_listed(counts)}): records with the same key would be on different workers. "
-            f"Nothing was made or consumed. {way_out}."
+            f"The join {join} has {count} partitions, but its topics are not co-partitioned with "
+            f"it ({_listed(counts)}), so records with the same key would be on different workers. "
+            f"No topics were created and no records were processed. {way_out}. See "
+            "app/docs/joins.md."
         )
 
 
@@ -166,9 +168,9 @@ def _by_task(
         count = partition_counts.get(partition.topic)
         if count is None:
             raise TopologyError(
-                f"{partition.topic}[{partition.number}] was assigned, but this worker does not "
-                f"read {partition.topic}. All workers of a group must run the same application: "
-                f"use another id for another application."
+                f"{partition.topic}[{partition.number}] was assigned to this worker, which does "
+                f"not read {partition.topic}. All workers of a consumer group must run the same "
+                "application. Give each application its own id."
             )
         found[TaskId(count, partition.number)].add(partition)
     return found

@@ -76,7 +76,7 @@ def crash_at(text: str) -> CrashAt:
     """Read ``name`` or ``name:n``."""
     name, _, passing = text.partition(":")
     if name not in set(CrashPoint):
-        raise ValueError(f"must be one of {', '.join(CrashPoint)}, or one of them and :n")
+        raise ValueError(f"must be one of {', '.join(CrashPoint)}, optionally followed by :n")
     if passing and not (passing.isascii() and passing.isdigit() and int(passing) > 0):
-        raise ValueError("must count passings from 1, as in before_commit:3")
+        raise ValueError("must have a count of at least 1 after the colon, as in before_commit:3")
     return CrashAt(CrashPoint(name), int(passing or 1))

@@ -49,7 +49,7 @@ class Doubt:
         """Check the markers that were read; return those of partitions that are still ours."""
         invariant(
             self._asked == frozenset(markers),
-            "INV-EPOCH-7: markers are read after the fence, of the partitions asked for",
+            "INV-EPOCH-7: commit markers must be read after fencing, for the requested partitions",
             asked=self._asked,
             read=set(markers),
         )

@@ -94,7 +94,7 @@ class DueEntries(Generic[Key]):
             due_ms = self._due_of(key)
             invariant(
                 due_ms is None or due_ms >= alarm_ms,
-                "INV-ALARM-1: an alarm rings in time",
+                "INV-ALARM-1: an alarm must fire on time",
                 key=key,
                 alarm_ms=alarm_ms,
                 due_ms=due_ms,
@@ -144,7 +144,7 @@ class Agenda(Generic[Key]):
         """Return the entry of the turn that ``next_turn`` gave; the caller deletes it."""
         invariant(
             turn >= self.now,
-            "INV-DUE-1: what is due happens in order",
+            "INV-DUE-1: due windows and timers must be handled in time order",
             now=self.now,
             turn=turn,
         )

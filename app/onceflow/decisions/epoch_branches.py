@@ -91,7 +91,7 @@ class OwnBranch:
     def prepare(self, commit_epoch: CommitEpoch) -> list[EpochEffect]:
         invariant(
             not self.is_left and commit_epoch > self.number,
-            "INV-2PC-5: no epoch is prepared while a branch of an earlier one is left",
+            "INV-2PC-5: an epoch must not be prepared while a branch of an earlier epoch remains",
             phase=self.phase,
             left=self.number,
             next=commit_epoch,
@@ -105,7 +105,7 @@ class OwnBranch:
             return []
         invariant(
             self.number == commit_epoch,
-            "INV-2PC-1: only the branch of a committed epoch is finished",
+            "INV-2PC-1: only the branch of a committed epoch may be committed",
             branch=self.number,
             committed=commit_epoch,
         )
@@ -129,7 +129,7 @@ class OwnBranch:
             return []
         invariant(
             self.number > self.last_committed,
-            "INV-2PC-2: no branch of a committed epoch is rolled back",
+            "INV-2PC-2: a branch of a committed epoch must not be rolled back",
             branch=self.number,
             last_committed=self.last_committed,
         )
@@ -140,7 +140,7 @@ class OwnBranch:
         """Note that participants have finished the branch or rolled it back."""
         invariant(
             self.phase is was and self.number == commit_epoch,
-            "INV-EPOCH-6: a branch is reported gone once, as it was asked for",
+            "INV-EPOCH-6: the end of a branch must be reported once, and only on request",
             phase=self.phase,
             branch=self.number,
             reported=commit_epoch,
@@ -153,22 +153,22 @@ class OwnBranch:
 def superseded(message: str) -> str:
     """Return the message with which a worker leaves when participants refuse its branches."""
     return (
-        f"a sink takes no more of this worker, because another one took over partitions of it that "
-        f"it had not released: {message}. Nothing is lost or doubled: what it had not committed is "
-        f"processed again by their owners. It has to start again, as a new worker."
+        "a sink has fenced this worker, because another worker took over partitions that this one "
+        f"had not released: {message}. No data is lost or duplicated: the new owners reprocess the "
+        "uncommitted records. This worker has to start again, as a new instance."
     )
 
 
 UNKNOWN_TO_US = (
-    "the outcome of an epoch with rows for sinks is unknown, and every partition that could tell "
-    "is lost. Their next owner reads it and finishes or rolls back. Nothing is lost or doubled. "
-    "This worker has to start again, as a new one."
+    "the result of a commit with sink writes is unknown, and this worker no longer owns the "
+    "partitions that record it. Their new owner will commit or roll back the writes. No data is "
+    "lost or duplicated. This worker has to start again, as a new instance."
 )
 """Message with which a worker leaves instead of guessing."""
 
 HANDED_OVER = (
-    "partitions were lost, or handed over late, without being released, after this worker wrote "
-    "into sinks: their next owner makes the sinks refuse it. Nothing is lost or doubled. It has to "
-    "start again, as a new worker."
+    "partitions were reassigned before this worker could release them, and it has written to "
+    "sinks, so the new owner will fence it in the sinks. No data is lost or duplicated. This "
+    "worker has to start again, as a new instance."
 )
 """Message with which a worker leaves because it could never prepare again."""

@@ -79,7 +79,7 @@ class PendingTransaction:
         """Check that no claimed partition is left out."""
         invariant(
             self.positions.keys() >= claimed,
-            "INV-EPOCH-5: every claimed partition is in every transaction",
+            "INV-EPOCH-5: every transaction must include every claimed partition",
             claimed=claimed,
             positions=self.positions,
         )
@@ -91,7 +91,7 @@ class PendingTransaction:
             last = positions[partition].clock
             invariant(
                 last is None or clock.clock_ms >= last.clock_ms,
-                "INV-CLOCK-3: a committed clock never goes back",
+                "INV-CLOCK-3: a committed watermark must never decrease",
                 partition=partition,
                 committed=last,
                 sealed=clock,
@@ -131,7 +131,7 @@ def drained_positions(
     """
     invariant(
         committed.keys() == drained.offsets.keys(),
-        "INV-EPOCH-5: an epoch has an offset for every claimed partition and for no other",
+        "INV-EPOCH-5: an epoch must have offsets for exactly the claimed partitions",
         claimed=set(committed),
         drained=set(drained.offsets),
     )
@@ -145,7 +145,7 @@ def drained_positions(
             continue
         invariant(
             offset >= last.offset,
-            "INV-EPOCH-2: committed offsets never go back",
+            "INV-EPOCH-2: committed offsets must never decrease",
             partition=partition,
             committed=last.offset,
             drained=offset,
@@ -201,13 +201,14 @@ def to_send(
     """Return offsets and marker texts of a transaction, and what to keep of its positions."""
     invariant(
         pending.positions and all(at.offset >= 0 for at in pending.positions.values()),
-        "INV-EPOCH-5: every transaction carries explicit offsets, at least one, none negative",
+        "INV-EPOCH-5: every transaction must have at least one explicit offset, and none may be "
+        "negative",
         positions=pending.positions,
     )
     resting = {p: at for p, at in pending.positions.items() if at.kept.is_last}
     invariant(
         all(at.kept.offset == at.offset for at in resting.values()),
-        "INV-KEPT-1: a position kept as the last one is the committed one",
+        "INV-KEPT-1: a final offset in the offset backup must equal the committed offset",
         positions=pending.positions,
     )
     # If one comes to rest, keep all: a position that stays the last one needs the last marker.
@@ -256,15 +257,17 @@ class Proof:
             where = f" of {self.partition.topic}[{self.partition.number}]"
         if self.verdict is Verdict.FENCED:
             return (
-                f"the committed offset{where} was written by another worker while it was ours: "
-                f"{self.found}. That worker owns it; nothing of ours was committed after it. This "
-                f"process must not go on. Let it start again as a new worker."
+                f"this worker was fenced: the committed offset{where} was written by another "
+                f"worker while this one considered itself the owner: {self.found}. The other "
+                "worker owns the partition, and this one committed nothing after that offset. This "
+                "worker has to start again, as a new instance. See app/docs/troubleshooting.md."
             )
         return (
-            f"the committed offset{where} is not what this worker committed: {self.found}. "
-            f"Somebody changed the group's offsets while it was running, or Kafka lost a commit. "
-            f"Going on could lose or double records. Find out who changed them "
-            f"(kafka-consumer-groups.sh), stop all workers, then reset the group knowingly."
+            f"the committed offset{where} is not what this worker committed: {self.found}. The "
+            "group's offsets were changed while the worker was running, or Kafka lost a commit. "
+            "Continuing could lose or duplicate records. Find out who changed the offsets "
+            "(kafka-consumer-groups.sh), stop all workers, then reset the application. See "
+            "app/docs/troubleshooting.md."
         )
 
 

@@ -48,7 +48,7 @@ class Wishes:
         mine = held - self.lost
         invariant(
             not partitions & mine,
-            "INV-EPOCH-4: only partitions that are not ours are assigned",
+            "INV-EPOCH-4: a partition that the worker already owns must not be assigned again",
             assigned=partitions,
             held=mine,
         )
@@ -59,7 +59,7 @@ class Wishes:
         """Note partitions that the group takes back."""
         invariant(
             not self.leaving,
-            "INV-EPOCH-4: one revoke at a time",
+            "INV-EPOCH-4: only one revocation may be in progress at a time",
             leaving=self.leaving,
             asked=partitions,
         )

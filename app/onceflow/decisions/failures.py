@@ -349,7 +349,7 @@ class FailurePolicy:
         """Return what follows a failure, and remember it for the replay."""
         invariant(
             failure.count >= 1 and failure.end_offset > failure.offset,
-            "INV-FAIL-1: a failure names the records that are to blame",
+            "INV-FAIL-1: a failure must identify the records that caused it",
             failure=failure,
         )
         options = self.options_of(failure.agent)
@@ -574,6 +574,7 @@ def _backoff_s(options: FailureOptions, tried: int) -> float:
 def _stop_message(failure: Failure) -> str:
     return (
         f"{failure.agent} failed on {failure.partition.topic}[{failure.partition.number}] offset "
-        f"{failure.offset}: {failure.error}. Nothing of this record was committed, and it comes "
-        "first at the next start. Correct the agent or the record, or choose another on_error."
+        f"{failure.offset}: {failure.error}. Nothing was committed for this record, and it is "
+        "processed first after a restart. Fix the agent or the record, or choose another on_error. "
+        "See app/docs/error-handling.md."
     )

@@ -75,8 +75,9 @@ class GraceWindows:
     def __post_init__(self) -> None:
         if self.grace_ms < 0:
             raise ConfigError(
-                f"a grace of {self.grace_ms / 1000} s would close windows before their end. Use 0 "
-                "for records that come in order, or how late they may be."
+                f"a grace period of {self.grace_ms / 1000} s is negative and would close windows "
+                "before their end. Use 0 if records arrive in order, or the maximum delay of "
+                "out-of-order records."
             )
 
     def due_ms(self, start_s: float) -> int:

@@ -77,20 +77,21 @@ class JoinInterval:
     def __post_init__(self) -> None:
         if self.first_ms > self.last_ms:
             raise ConfigError(
-                f"within=({self.first_ms / 1000}, {self.last_ms / 1000}) has its end before its "
-                "start, so that nothing would match. Give the smaller number first."
+                f"within=({self.first_ms / 1000}, {self.last_ms / 1000}) ends before it starts, so "
+                "no records would match. Put the smaller number first."
             )
         if self.grace_ms < 0:
             raise ConfigError(
-                f"a grace of {self.grace_ms / 1000} s would make records late that come in order. "
-                "Use 0 for those, or how late they may be."
+                f"a grace period of {self.grace_ms / 1000} s is negative and would treat in-order "
+                "records as late. Use 0 if records arrive in order, or the maximum delay of "
+                "out-of-order records."
             )
         width_ms = self.last_ms - self.first_ms
         block_ms = next((each for each in _LENGTHS_MS if each >= width_ms), None)
         if block_ms is None:
             raise ConfigError(
-                f"within=({self.first_ms / 1000}, {self.last_ms / 1000}) is longer than anything "
-                "that time is counted in. Give seconds."
+                f"within=({self.first_ms / 1000}, {self.last_ms / 1000}) exceeds the supported "
+                "time range. Specify the interval in seconds."
             )
         object.__setattr__(self, "block_ms", block_ms)
 

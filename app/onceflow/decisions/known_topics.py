@@ -43,11 +43,12 @@ def changed(
         before = known.get(name, now)
         if before.topic_id != now.topic_id:
             return DataAtRisk(
-                f"The topic {name} was deleted and made again since {app_id} last ran: committed "
-                "offsets and state belong to the old one, so records would be lost or counted "
-                "wrongly. Nothing was consumed. Let the application begin anew: 'onceflow reset "
-                "MODULE:APP --execute'. Or keep the tables, and go on where it was in all other "
-                "topics: 'onceflow reset MODULE:APP --keep-tables --to kept --execute'."
+                f"The topic {name} was deleted and recreated since {app_id} last ran. The "
+                "committed offsets and state refer to the old topic, so records would be lost or "
+                "counted incorrectly. No records were processed. Reset the application with "
+                "'onceflow reset MODULE:APP --execute'. To keep the tables and resume at the "
+                "previous offsets in all other topics, use 'onceflow reset MODULE:APP "
+                "--keep-tables --to kept --execute'. See app/docs/troubleshooting.md."
             )
         at = grown.get(name)
         has_grown = at is not None and KnownTopic(at.topic_id, at.count) == now
@@ -55,8 +56,9 @@ def changed(
             wanted = -(-now.partition_count // before.partition_count) * before.partition_count
             return DataAtRisk(
                 f"The changelog {name} had {before.partition_count} partitions when {app_id} last "
-                f"ran, and has {now.partition_count} now: keys have moved to other partitions than "
-                "their rows. Nothing was consumed. Let the rows follow: 'onceflow rescale "
-                f"MODULE:APP {name}={wanted} --execute', as if it had added the partitions."
+                f"ran, and has {now.partition_count} now, so keys no longer map to the partitions "
+                "that hold their state. No records were processed. Redistribute the state with "
+                f"'onceflow rescale MODULE:APP {name}={wanted} --execute', which also works after "
+                "partitions were added. See app/docs/rescaling.md."
             )
     return None

@@ -124,7 +124,7 @@ class Marker:
         invariant(
             self.commit_epoch < _TIMED_FROM
             and (clock is None or 0 <= clock.clock_ms <= CLOCK_MS_MAX),
-            "INV-MARKER: a marker fits its bound and is read back as it was written",
+            "INV-MARKER: a commit marker must fit its size limit and decode to what was encoded",
             commit_epoch=self.commit_epoch,
             clock=clock,
         )
@@ -144,7 +144,7 @@ class Marker:
         text = f"{_VERSION}:{fields}"
         invariant(
             len(text.encode()) <= MARKER_BYTES_MAX and _FORM.fullmatch(fields) is not None,
-            "INV-MARKER: a marker fits its bound and is read back as it was written",
+            "INV-MARKER: a commit marker must fit its size limit and decode to what was encoded",
             marker=text,
         )
         return text
@@ -179,17 +179,19 @@ def parse(metadata: str | None) -> Marker | None:
     version, _, rest = metadata.partition(":")
     if version != _VERSION:
         raise DataAtRisk(
-            f"the committed offset carries metadata that this onceflow does not understand: "
-            f"{metadata[:80]!r}. It was written by a newer onceflow or by another program that "
-            f"commits offsets of this consumer group, so resuming could lose or double records. "
-            f"Run the newer version again, or stop the other program and reset the group knowingly."
+            "the committed offset has metadata that this version of onceflow does not understand: "
+            f"{metadata[:80]!r}. It was written by a newer version, or by another program that "
+            "commits offsets for this consumer group, so resuming could lose or duplicate records. "
+            "Run the newer version again, or stop the other program and reset the application. See "
+            "app/docs/troubleshooting.md."
         )
     found = _FORM.fullmatch(rest)
     if found is None:
         raise DataAtRisk(
-            f"the committed offset carries a damaged marker: {metadata[:80]!r}. Who committed the "
-            f"offset is unknown, so resuming could lose or double records. Find out what changed "
-            f"the group's offsets, then reset them knowingly."
+            f"the committed offset has a damaged commit marker: {metadata[:80]!r}. It is unknown "
+            "which worker committed the offset, so resuming could lose or duplicate records. Find "
+            "out what changed the group's offsets, then reset the application. See "
+            "app/docs/troubleshooting.md."
         )
     names = found["participants"]
     number, clock = int(found["commit_epoch"]), None
@@ -319,12 +321,13 @@ def unknown(committed: Mapping[Partition, CommittedOffset]) -> str | None:
     names = ", ".join(f"{partition.topic}[{partition.number}]" for partition in lost)
     return (
         f"Kafka has deleted the committed offsets of {names}, as it does some days after the last "
-        "worker left (offsets.retention.minutes). That worker was killed while records flowed, so "
-        "the positions that the application keeps itself do not tell how far it came. Nothing was "
-        "consumed, because records would be lost or doubled. Begin anew with empty tables: "
-        "'onceflow reset MODULE:APP --execute'. Or keep the tables and go on at the last positions "
-        "that are known, so that what was processed in the last minute before the kill takes "
-        "effect twice: 'onceflow reset MODULE:APP --keep-tables --to kept --execute'."
+        "worker stops (offsets.retention.minutes). That worker was killed while processing "
+        "records, so the offset backup is not exact. No records were processed, because records "
+        "would be lost or duplicated. Start from scratch with empty tables: 'onceflow reset "
+        "MODULE:APP --execute'. Or keep the tables and resume at the last offsets in the backup, "
+        "in which case up to the last minute of input before the kill takes effect twice: "
+        "'onceflow reset MODULE:APP --keep-tables --to kept --execute'. See "
+        "app/docs/troubleshooting.md."
     )
 
 
@@ -332,10 +335,10 @@ def forgotten(app: str, changelogs: list[str]) -> DataAtRisk:
     """Return the error for an application that has state, and no position in any of its input."""
     return DataAtRisk(
         f"{app} has run before: there are records in {', '.join(changelogs)}. But Kafka has no "
-        "committed offset of it, in any partition that it reads: it deletes them some days after "
-        "the last worker left (offsets.retention.minutes), and a copy of a cluster may lack them. "
-        "Nothing was consumed, because the input would be counted again on top of the tables, or "
-        "skipped. Begin anew with empty tables: 'onceflow reset MODULE:APP --execute'. Or keep the "
-        "tables and say where to go on: 'onceflow reset MODULE:APP --keep-tables --to TIME "
-        "--execute', with the time at which the last worker stopped."
+        "committed offset for any of its input partitions. Kafka deletes offsets some days after "
+        "the last worker stops (offsets.retention.minutes), and a copy of a cluster may lack them. "
+        "No records were processed, because input would be skipped, or applied to the tables a "
+        "second time. Start from scratch with empty tables: 'onceflow reset MODULE:APP --execute'. "
+        "Or keep the tables and resume at the time when the last worker stopped: 'onceflow reset "
+        "MODULE:APP --keep-tables --to TIME --execute'. See app/docs/troubleshooting.md."
     )

@@ -37,24 +37,24 @@ def mismatch(progress: Progress | None, log: OutboxLog) -> str | None:
         if log.low == 0:
             return None
         return (
-            f"the topic begins at offset {log.low}, but the target knows of no row before it: what "
-            "was deleted from the topic was applied to another target, or to this one before it "
-            "was restored or lost its progress table"
+            f"the topic starts at offset {log.low}, but the database has no progress row: the "
+            "records that were deleted from the topic were written to another database, or to this "
+            "one before it was restored or lost its progress table"
         )
     if progress.topic_id != log.topic_id:
         return (
-            f"the target was filled from the topic with the id {progress.topic_id}, and this one "
-            f"is {log.topic_id}: it was deleted and made again"
+            f"the database was filled from the topic with the id {progress.topic_id}, but the "
+            f"topic now has the id {log.topic_id}: it was deleted and recreated"
         )
     if progress.offset < log.low:
         return (
-            f"the target has what lies below offset {progress.offset}, but the topic begins at "
-            f"{log.low}: the rows between were applied once, and the target was restored to a time "
-            "before"
+            f"the database has the rows before offset {progress.offset}, but the topic starts at "
+            f"{log.low}: the rows in between were written, and the database was then restored to "
+            "an earlier state"
         )
     if progress.offset > log.high:
         return (
-            f"the target has what lies below offset {progress.offset}, but the topic ends at "
+            f"the database has the rows before offset {progress.offset}, but the topic ends at "
             f"{log.high}: Kafka lost records that were committed"
         )
     return None

@@ -41,9 +41,9 @@ class SessionWindows:
     def __post_init__(self) -> None:
         if min(self.gap_ms, self.grace_ms) < 0:
             raise ConfigError(
-                f"sessions with a gap of {self.gap_ms / 1000} s and a grace of "
-                f"{self.grace_ms / 1000} s would end before their last record. Use lengths of time "
-                "from 0 on."
+                f"session windows with a gap of {self.gap_ms / 1000} s and a grace period of "
+                f"{self.grace_ms / 1000} s would close before their last record. Neither duration "
+                "may be negative."
             )
 
     @property

@@ -48,8 +48,9 @@ class SlidingWindows:
     def __post_init__(self) -> None:
         if self.grace_ms < 0:
             raise ConfigError(
-                f"a grace of {self.grace_ms / 1000} s would make records late that come in order. "
-                "Use 0 for those, or how late they may be."
+                f"a grace period of {self.grace_ms / 1000} s is negative and would treat in-order "
+                "records as late. Use 0 if records arrive in order, or the maximum delay of "
+                "out-of-order records."
             )
 
     def due_ms(self, start_s: float) -> int:

@@ -53,6 +53,7 @@ def check_waits(waits: Mapping[str, AbstractSet[str]]) -> None:
             found |= before
         if topic in found:
             raise ConfigError(
-                f"Records of {topic} wait for a table that follows it, by way of after=. Nothing "
-                "was consumed. Read the table without waiting in one of these agents."
+                f"after= creates a circular dependency: records of {topic} wait, directly or "
+                "through other agents, for a table that follows the same topic. No records were "
+                "processed. Remove the table from after= in one of these agents."
             )

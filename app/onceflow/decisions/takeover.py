@@ -201,7 +201,7 @@ def take_over(partitions: frozenset[Partition], options: TakeoverOptions) -> Ste
 
     The last effect is ``ReadyToClaim`` or ``TakeoverFailed``.
     """
-    invariant(partitions, "INV-TAKEOVER-1: a takeover has partitions")
+    invariant(partitions, "INV-TAKEOVER-1: a takeover must have at least one partition")
     markers = answered((yield ReadLastMarkers(partitions)), LastMarkersRead).markers
     fenced = frozenset({options.own})
     to_fence = (_owners(partitions, markers) - fenced) | options.dead
@@ -227,7 +227,8 @@ def take_over(partitions: frozenset[Partition], options: TakeoverOptions) -> Ste
     answered((yield RestoreTasks(partitions)), Restored)
     invariant(
         _owners(partitions, markers) <= fenced and frozenset(starts) == partitions,
-        "INV-TAKEOVER-4: claimed only when every earlier owner is fenced and starts are known",
+        "INV-TAKEOVER-4: a claim requires that all previous owners are fenced and start offsets "
+        "are known",
         starts=starts,
     )
     yield ReadyToClaim(starts, settled)
@@ -239,7 +240,7 @@ def _owners(
     """Return the incarnations that may still write, by the markers of all partitions."""
     invariant(
         frozenset(markers) == partitions,
-        "INV-TAKEOVER-3: markers are read of all partitions taken over, and of no other",
+        "INV-TAKEOVER-3: commit markers must be read for exactly the partitions being taken over",
         asked=partitions,
         read=set(markers),
     )
@@ -256,10 +257,11 @@ def _stable_markers(
         reads += 1
         if reads >= reads_max:
             raise _CannotTakeOver(
-                f"offsets of {_names(event.partitions)} are still held back by an open transaction "
-                f"after {reads} readings, longer than a transaction may last. Nothing was "
-                f"consumed. Run onceflow txn end-forgotten MODULE:APP as a user who may read "
-                f"__transaction_state, then start again.",
+                f"the offsets of {_names(event.partitions)} are still blocked by an open "
+                f"transaction after {reads} attempts to read them, which is longer than the "
+                "transaction timeout. No records were processed. Run 'onceflow txn end-forgotten "
+                "MODULE:APP' as a principal with the Read ACL on __transaction_state, then start "
+                "again. See app/docs/semantics.md.",
                 exit_code=3,
             )
         event = yield ReadStableMarkers(partitions, PENDING_RETRY_S, reads)
@@ -319,16 +321,16 @@ def _check_in_log(partition: Partition, offset: Offset, bound: LogBounds) -> Non
     where = f"{partition.topic}[{partition.number}]"
     if offset < bound.log_start_offset:
         raise _CannotTakeOver(
-            f"records {offset} to {bound.log_start_offset - 1} of {where} are gone before they "
-            f"were processed (retention, or records deleted). Going on would lose them silently. "
-            f"Restore them, or accept the loss: stop all workers and set the group's offset "
-            f"(kafka-consumer-groups.sh --reset-offsets).",
+            f"records {offset} to {bound.log_start_offset - 1} of {where} were deleted before they "
+            "were processed (by retention or manually). Continuing would lose them silently. "
+            "Restore the records, or accept the loss: stop all workers and move the group's offset "
+            "forward (kafka-consumer-groups.sh --reset-offsets). See app/docs/troubleshooting.md.",
             exit_code=4,
         )
     raise _CannotTakeOver(
         f"offset {offset} of {where} was committed, but its log ends at {bound.log_end_offset}: "
-        f"the topic was truncated or recreated. Going on would skip or double records. Find out "
-        f"what happened to the topic, then stop all workers and set the group's offset knowingly "
-        f"(kafka-consumer-groups.sh --reset-offsets).",
+        "the topic was truncated or recreated. Continuing would skip or duplicate records. Find "
+        "out what happened to the topic, then stop all workers and set the group's offset "
+        "(kafka-consumer-groups.sh --reset-offsets). See app/docs/troubleshooting.md.",
         exit_code=4,
     )

@@ -43,8 +43,8 @@ class History:
     def __post_init__(self) -> None:
         if self.grace_ms <= 0:
             raise ConfigError(
-                f"a history of {self.grace_ms / 1000} s has no versions. Say how far back values "
-                "are looked up."
+                f"a history of {self.grace_ms / 1000} s would retain no versions. Set history= to "
+                "how far back in time values are looked up."
             )
 
     def due_ms(self, end_s: float) -> int:

@@ -45,14 +45,15 @@ class HoppingWindows:
         for name, value in (("size", self.size_s), ("step", self.step_s)):
             if value < 1 or value != int(value):
                 raise ConfigError(
-                    f"a window's {name} of {value} s cannot be used: Faust's windows, whose ranges "
-                    f"are the keys of the table's changelog, count in whole seconds, and with a "
-                    f"fraction records fall into no window or into one that is never read. Use a "
-                    f"whole number of seconds, at least 1."
+                    f"a window's {name} of {value} s is not supported. Changelog keys use Faust's "
+                    "window ranges, which are in whole seconds; with a fraction, records would "
+                    "fall into no window or into one that is never read. Use a whole number of "
+                    "seconds, at least 1."
                 )
         if self.expires_s < 0:
             raise ConfigError(
-                f"windows cannot expire after {self.expires_s} s: use 0 to keep them for ever."
+                f"windows cannot expire after {self.expires_s} s. Use a positive duration, or 0 to "
+                "keep them forever."
             )
 
     @property

@@ -75,24 +75,25 @@ def translate(error: Exception, path: Path) -> Exception:
         return locked(path, text)
     if text.startswith("IO error") and _MISSING not in text:
         return StorageFailed(
-            f"The local store {path} cannot be read or written: {text}. Nothing is lost: it holds "
-            "its last successful apply and Kafka the rest. Free space or mend the disk (check "
-            "permissions, quotas, `df` and the limit of open files), then start the worker again; "
-            "or delete the directory to have it rebuilt from the changelog."
+            f"The state store {path} cannot be read or written: {text}. No data is lost: the store "
+            "keeps its last successful write, and later changes are in Kafka. Free disk space or "
+            "fix the disk (check permissions, quotas, `df` and the limit on open files), then "
+            "start the worker again. Alternatively, delete the directory to restore the store from "
+            "the changelog."
         )
     return TaskCorrupted(
-        f"The local store {path} is damaged: {text}. Its rows cannot be trusted, so it must be "
-        "wiped and restored from the changelog, which holds everything. If this comes back, "
-        "check the disk."
+        f"The state store {path} is damaged: {text}. It must be wiped and restored from the "
+        "changelog, which has all committed state. If this happens again, check the disk."
     )
 
 
 def locked(path: Path, details: str) -> ConfigError:
     """The error for a store that another process (or another part of this one) has open."""
     return ConfigError(
-        f"The local store {path} is open already, most likely in another process ({details}). Two "
-        "workers with one data directory would overwrite each other's state, so this one stops; "
-        "nothing was written. Give each worker a data directory of its own, or stop the other one."
+        f"The state store {path} is already open, most likely in another process ({details}). Two "
+        "workers that share a data directory would overwrite each other's state, so this worker is "
+        "stopping; nothing was written. Give each worker its own data directory, or stop the other "
+        "worker."
     )
 
 
@@ -173,8 +174,8 @@ class MemoryBudget:
     ) -> None:
         if total_bytes < limits.STORE_MEMORY_BYTES_MIN:
             raise ConfigError(
-                f"A memory budget of {total_bytes} bytes for local state is below the least that "
-                f"works, {limits.STORE_MEMORY_BYTES_MIN}. Raise the setting."
+                f"A memory budget of {total_bytes} bytes for state stores is below the minimum of "
+                f"{limits.STORE_MEMORY_BYTES_MIN} bytes. Increase state_memory_bytes."
             )
         self.total_bytes: Final = total_bytes
         self._files_per_store: Final = files_per_store
@@ -308,8 +309,8 @@ class _ByTable(dict[str, _Value]):
 
     def __missing__(self, table: str) -> NoReturn:
         raise InvariantViolation(
-            "INV-STATE-3: a store is asked only for its own tables, and only while it is open: "
-            f"{table!r} is none of {sorted(self)}"
+            "INV-STATE-3: a state store may be accessed only for its own tables, and only while it "
+            f"is open: {table!r} is not one of {sorted(self)}"
         )
 
 

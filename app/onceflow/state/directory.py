@@ -125,8 +125,9 @@ def distrust(
         return {
             WHOLE_STORE: RebuildReason(
                 Reason.OTHER_CLUSTER,
-                f"it was filled from the Kafka cluster {stored.cluster_id}, but this is "
-                f"{identity.cluster_id}, where the same offsets mean other records",
+                f"it was built from the Kafka cluster {stored.cluster_id}, but the worker is "
+                f"connected to {identity.cluster_id}, where the same offsets refer to different "
+                "records",
             )
         }
     reasons: dict[str, RebuildReason] = {}
@@ -146,22 +147,22 @@ def _distrust_table(
     if stored.topic_ids.get(table) != topic_id:
         return RebuildReason(
             Reason.OTHER_TOPIC,
-            f"the changelog of table {table!r} is another topic (id {topic_id}) than the one it "
-            f"was filled from (id {stored.topic_ids.get(table)}): it was deleted and created anew",
+            f"the changelog of table {table!r} was deleted and recreated: its topic id is "
+            f"{topic_id}, but the store was built from id {stored.topic_ids.get(table)}",
         )
     as_of_ms = stored.complete_as_of_ms(table)
     if as_of_ms is None or as_of_ms - now_ms > STORE_CLOCK_SKEW_MS:
         return RebuildReason(
             Reason.CLOCK,
-            f"table {table!r} was last complete at {as_of_ms} ms, which is in the future of "
-            f"{now_ms} ms: a clock was wrong, so its age is unknown",
+            f"table {table!r} was last up to date at {as_of_ms} ms, which is in the future (now: "
+            f"{now_ms} ms): a system clock was wrong, so the table's age is unknown",
         )
     if now_ms - as_of_ms >= trusted_for_ms:
         return RebuildReason(
             Reason.TOO_OLD,
-            f"table {table!r} was last complete {(now_ms - as_of_ms) // 1000} s ago, over "
-            f"the {trusted_for_ms // 1000} s (half of the changelog's delete.retention.ms) for "
-            "which deleted keys are sure to be seen",
+            f"table {table!r} was last up to date {(now_ms - as_of_ms) // 1000} s ago; after "
+            f"{trusted_for_ms // 1000} s (half of the changelog's delete.retention.ms), it could "
+            "miss tombstones",
         )
     return None
 
@@ -224,8 +225,9 @@ def read_metadata(rows: Iterable[tuple[bytes, bytes]]) -> StoreMetadata:
 def _number(key: bytes, value: bytes) -> int:
     if len(value) != _NUMBER_BYTES:
         raise TaskCorrupted(
-            f"The store's metadata row {key!r} has {len(value)} bytes instead of {_NUMBER_BYTES}. "
-            "Its position cannot be trusted, so it must be wiped and restored from the changelog."
+            f"The state store's metadata entry {key!r} has {len(value)} bytes instead of "
+            f"{_NUMBER_BYTES}. Its changelog offset cannot be trusted, so the store must be wiped "
+            "and restored from the changelog."
         )
     return int.from_bytes(value, "big", signed=True)
 
@@ -249,8 +251,8 @@ def require_writable(path: Path, chosen_by: str) -> None:
         raise ConfigError(
             f"The directory {path} cannot be written by user {os.geteuid()} of group "
             f"{os.getegid()}: {error.strerror}. Nothing was started. Mount a volume there that "
-            "belongs to this user (chown; in Kubernetes fsGroup), or choose another directory with "
-            f"{chosen_by}."
+            "this user owns (use chown, or fsGroup in Kubernetes), or choose another directory "
+            f"with {chosen_by}."
         ) from error
 
 
@@ -274,7 +276,8 @@ class StoreDirectory:
         if version != FORMAT_VERSION:
             return RebuildReason(
                 Reason.OTHER_FORMAT,
-                f"its format version is {version}, but this onceflow reads {FORMAT_VERSION}",
+                f"its format version is {version}, but this version of onceflow reads format "
+                f"{FORMAT_VERSION}",
             )
         damage = stated.get("damage")
         if damage is not None:
@@ -323,9 +326,9 @@ class StoreDirectory:
         marker = self.path / MARKER_NAME
         if not marker.exists() and any(self.path.iterdir()):
             raise ConfigError(
-                f"The directory {self.path} holds files that are not a store of onceflow. It was "
-                "left untouched, because a store's directory is emptied when it must be rebuilt. "
-                "Choose another data directory, or empty this one yourself."
+                f"The directory {self.path} contains files that are not an onceflow state store. "
+                "It was left untouched, because onceflow empties a store's directory when it "
+                "rebuilds the store. Choose another data directory, or empty this one yourself."
             )
         marker_fd = os.open(marker, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
@@ -369,9 +372,9 @@ def _using(path: Path) -> Generator[None]:
         yield
     except OSError as error:
         raise StorageFailed(
-            f"The store directory {path} cannot be used: {error}. Nothing was lost, Kafka holds "
-            "the state. Check that the data directory exists, belongs to this user and has free "
-            "space, then start the worker again."
+            f"The state store directory {path} cannot be used: {error}. No data is lost, because "
+            "the state is in Kafka. Check that the data directory exists, belongs to this user and "
+            "has free space, then start the worker again."
         ) from error
 
 
@@ -434,6 +437,6 @@ def _check_families(metadata: StoreMetadata, database: Database) -> None:
     lost = sorted(metadata.positions.keys() & database.created_tables)
     if lost:
         raise TaskCorrupted(
-            f"The store {database.path} has changelog positions of {lost} but not their rows. "
-            "It must be wiped and restored from the changelog."
+            f"The state store {database.path} has changelog offsets for {lost}, but not the "
+            "entries of these tables. It must be wiped and restored from the changelog."
         )

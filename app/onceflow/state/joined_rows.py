@@ -71,5 +71,5 @@ def unpack_pair(value: bytes) -> tuple[bytes | None, bytes | None]:
         return values, None
     size = int(first)
     if len(values) != size + int(second):
-        raise ValueError("the lengths of a pair are not those of its values")
+        raise ValueError("the lengths stored in a join result do not match its values")
     return values[:size], values[size:]

@@ -64,7 +64,7 @@ def encode_seconds(seconds: float) -> bytes:
     if 0.0 < seconds < math.inf:
         return _DOUBLE.pack(-seconds)  # the same with its sign bit set
     invariant(
-        math.isfinite(seconds), "INV-KEY-1: a window bound is a finite number", seconds=seconds
+        math.isfinite(seconds), "INV-KEY-1: a window bound must be a finite number", seconds=seconds
     )
     (bits,) = cast("tuple[int]", _BITS.unpack(_DOUBLE.pack(seconds)))
     return _BITS.pack(bits ^ _ALL if bits & _SIGN else bits | _SIGN)
@@ -102,7 +102,7 @@ def expired_ranges(table: str, horizon_start_s: float) -> tuple[bytes, bytes]:
     """The key range ``[first, second)`` of all windows that start before ``horizon_start_s``."""
     invariant(
         math.isfinite(horizon_start_s),
-        "INV-KEY-1: an expiry horizon is a finite number",
+        "INV-KEY-1: an expiry horizon must be a finite number",
         table=table,
         horizon_start_s=horizon_start_s,
     )
@@ -197,9 +197,9 @@ def _parse_bounds(key: bytes, suffix: bytes) -> bytes:
         if len(numbers) == len(found) == 2:  # noqa: PLR2004 - a start and an end
             return window_bounds(numbers[0], numbers[1])
     raise DeserializationError(
-        f"The changelog key {key[:200]!r} is not of a windowed table ([key,[start,end]]). Its row "
-        "cannot be restored, and skipping it would lose state. Check that the table was not "
-        "changed from plain to windowed under the same name; if it was, give it a new name."
+        f"The changelog key {key[:200]!r} does not have the format of a windowed table "
+        "([key,[start,end]]). The entry cannot be restored, and skipping it would lose state. If "
+        "the table was changed from plain to windowed under the same name, give it a new name."
     )
 
 

@@ -66,9 +66,10 @@ class RestoreLoader:
         """
         if None in keys:
             raise DeserializationError(
-                f"The changelog of table {self._table!r} has a record without key before offset "
-                f"{position}. Faust and onceflow never write one, so something else writes to that "
-                "topic; restoring it could give wrong state. Find the writer, or reset the table."
+                f"The changelog of table {self._table!r} has a record without a key before offset "
+                f"{position}. Neither Faust nor onceflow writes such records, so another producer "
+                "is writing to the topic, and the restored state could be wrong. Find that "
+                "producer, or reset the table."
             )
         present: list[bytes] = list(keys)  # pyright: ignore[reportAssignmentType] - checked above
         if self._layout is KeyLayout.WINDOWED:

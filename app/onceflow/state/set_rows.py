@@ -107,10 +107,10 @@ def fold_operations(
             added, removed = _changes(operation, operand)
         except (ValueError, TypeError) as error:
             raise DeserializationError(
-                f"The changelog record with key {key[:200]!r} is no operation on a set "
-                "([operation, key] with a member). Its set cannot be restored, and skipping it "
-                "would lose members. Check that the table was not another kind of table under the "
-                "same name; if it was, give it a new name."
+                f"The changelog record with key {key[:200]!r} is not a set operation ([operation, "
+                "key] with a member). The set cannot be restored, and skipping the record would "
+                "lose members. If another kind of table used this name before, give the set table "
+                "a new name."
             ) from error
         for member in added:
             rows[prefix + plain_json(member)] = PRESENT
@@ -140,7 +140,7 @@ def _changes(operation: int, operand: object) -> tuple[list[object], list[object
     if operation == UPDATE:
         added, removed = cast("tuple[list[object], list[object]]", operand)
         return added, removed
-    raise ValueError(f"operation {operation}")
+    raise ValueError(f"unknown set operation {operation}")
 
 
 def _prefix_of(of_set: bytes, *, windowed: bool) -> bytes:

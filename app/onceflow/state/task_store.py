@@ -115,7 +115,9 @@ class TaskStore(TableReads):
         """
         missing = sorted(set(tables) - identity.changelog_topic_ids.keys())
         invariant(
-            not missing, "INV-STATE-4: every table's changelog topic id is known", missing=missing
+            not missing,
+            "INV-STATE-4: the changelog topic id of every table must be known",
+            missing=missing,
         )
         try:
             return _open_once(path, identity, tables, budget, now_ms, trusted_for_ms)
@@ -127,7 +129,9 @@ class TaskStore(TableReads):
     def changelog_position(self, table: str) -> int | None:
         """The next changelog offset to replay for ``table``; None if it has nothing yet."""
         invariant(
-            table in self._families, "INV-STATE-3: a store is asked for its own tables", table=table
+            table in self._families,
+            "INV-STATE-3: a state store may be accessed only for its own tables",
+            table=table,
         )
         return self._metadata.positions.get(table)
 
@@ -148,7 +152,7 @@ class TaskStore(TableReads):
         self.rebuild_reasons[table] = RebuildReason(
             Reason.AHEAD_OF_CHANGELOG,
             f"table {table!r} was at changelog offset {position}, but the changelog ends at "
-            f"{high_watermark}: records that it was made of are gone from Kafka",
+            f"{high_watermark}: records that the table was built from are no longer in Kafka",
         )
         return False
 
@@ -277,7 +281,7 @@ class TaskStore(TableReads):
             before = self._metadata.positions.get(table, 0)
             invariant(
                 position >= before,
-                "INV-STATE-2: a store's changelog position only grows",
+                "INV-STATE-2: a state store's changelog offset must never decrease",
                 table=table,
                 before=before,
                 position=position,

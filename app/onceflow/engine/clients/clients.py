@@ -195,7 +195,10 @@ class Clients:
 
     def _tell_awaited(self) -> None:
         servers = self.config.bootstrap_servers
-        waits = f"No Kafka answers at {servers} yet; the worker waits.{advice_for(servers)}"
+        waits = (
+            f"Kafka is not reachable at {servers} yet; the worker keeps "
+            f"trying.{advice_for(servers)}"
+        )
         log.warning(LogEvent.KAFKA_UNREACHABLE, error=waits)
 
     async def _make_producer(self, number: int) -> TransactionalProducer:
@@ -355,7 +358,8 @@ class Clients:
                 log.warning(
                     LogEvent.OFFSETS_PENDING,
                     partitions=sorted(str(each) for each in pending.partitions),
-                    meaning="an open transaction holds these offsets back; its end is waited for",
+                    meaning="these offsets are part of an open transaction; the worker is waiting "
+                    "for it to end",
                 )
 
     async def read_by_owner(

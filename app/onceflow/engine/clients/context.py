@@ -212,9 +212,10 @@ class Context:
         settings = self.settings
         if settings.schema_registry is None:
             raise ConfigError(
-                f"Records of {', '.join(sorted(self.naming))} name schemas, and no registry is set "
-                "that has them. Nothing was consumed. Give the app "
-                'schema_registry="http://registry:8081".'
+                f"Records of {', '.join(sorted(self.naming))} use Schema Registry schemas, but no "
+                "registry is configured. No records were processed. Set "
+                'schema_registry="http://registry:8081" on the App. See '
+                "app/docs/schema-registry.md."
             )
         return Registry(
             settings.schema_registry, settings.schema_registry_token, settings.schema_registry_tls
@@ -280,12 +281,12 @@ class Context:
             log.critical(
                 LogEvent.INVARIANT_VIOLATED,
                 error=message_of(error),
-                meaning="a bug of onceflow; nothing of the open epoch is committed",
-                action="keep the log and the data directory, and report it",
+                meaning="this is a bug in onceflow; the current transaction was not committed",
+                action="keep the log and the data directory, and report the bug",
             )
         known = isinstance(error, (OnceflowError, InvariantViolation))
         exit_code = error.exit_code if known else 1
-        goes_on = {"meaning": "the process goes on without the application"}
+        goes_on = {"meaning": "the application has stopped, but the host process keeps running"}
         log.critical(
             LogEvent.WORKER_FAILED,
             error=message_of(error),

@@ -17,7 +17,10 @@ T = TypeVar("T")
 
 log = EventLogger(__name__)
 
-_END_IT = "onceflow txn end-forgotten MODULE:APP, as a user who may read __transaction_state"
+_END_IT = (
+    "run 'onceflow txn end-forgotten MODULE:APP' as a principal with the Read ACL on "
+    "__transaction_state"
+)
 
 
 def log_ended(ended: Mapping[Partition, bool]) -> None:
@@ -27,7 +30,8 @@ def log_ended(ended: Mapping[Partition, bool]) -> None:
             LogEvent.TRANSACTION_FORGOTTEN,
             committed=[f"{p.topic}-{p.number}" for p in sorted(ended) if ended[p]],
             aborted=[f"{p.topic}-{p.number}" for p in sorted(ended) if not ended[p]],
-            meaning="Kafka had decided, but not ended them there; the worker has",
+            meaning="Kafka had committed or aborted these hanging transactions but left them open "
+            "in these partitions; the worker has ended them",
         )
 
 

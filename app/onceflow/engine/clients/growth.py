@@ -48,8 +48,9 @@ def decode_growth(value: bytes) -> Growth:
     content: dict[str, Any] = orjson.loads(value)
     if content["format"] not in (_FORMAT, _FORMAT_RETURNING):
         raise DataAtRisk(
-            "A later version of onceflow changed the partitions of this application, in a way that "
-            "this one does not know. Nothing was consumed. Run the later version."
+            "A newer version of onceflow rescaled this application and recorded that in a format "
+            "that this version does not support. No records were processed. Run the newer version. "
+            "See app/docs/upgrading.md."
         )
     return Growth(
         Stage(content["stage"]),

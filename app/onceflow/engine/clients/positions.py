@@ -253,9 +253,10 @@ class Positions:
                 LogEvent.POSITIONS_NOT_KEPT,
                 topic=self.topic,
                 error=problem,
-                meaning="Kafka deletes committed offsets some days after the last worker left, and "
-                "nothing else will tell then where the application was",
-                action="onceflow topology --resources names the topic and the rights on it",
+                meaning="there is no offset backup: if Kafka expires the committed offsets, some "
+                "days after the last worker stops, the application cannot recover its position",
+                action="run 'onceflow topology MODULE:APP --resources' to see the topic and the "
+                "ACLs that it requires",
             )
 
     async def _problem(self) -> str | None:
@@ -265,7 +266,7 @@ class Positions:
         try:
             await declarations.require([self.topic])
             if not (await admin.topics([self.topic]))[self.topic].is_writable:
-                return "WRITE on it is not allowed"
+                return "the WRITE ACL on the topic is missing"
         except ConfigError as error:
             return str(error)
         try:
@@ -273,7 +274,7 @@ class Positions:
         except ConfigError:
             return None  # The brokers do not show settings; `declarations` logged it.
         if loses_rows(configs.get(self.topic, {})):
-            return "it deletes records by age or size: set its cleanup.policy to compact"
+            return "the topic deletes records by age or size: set its cleanup.policy to compact"
         return None
 
     async def growth(self) -> Growth | None:
@@ -295,8 +296,8 @@ class Positions:
             # The broker has just started, or the topic was just created.
             await asyncio.sleep(ADMIN_AGAIN_S)
         raise Unreachable(
-            f"The brokers do not know all of {', '.join(sorted(topics))}, which were there. "
-            "Nothing was consumed. Check that nobody deletes them"
+            f"The brokers no longer report all of these topics: {', '.join(sorted(topics))}. No "
+            "records were processed. Check whether the topics are being deleted"
         )
 
     def is_look_due(self) -> bool:
@@ -378,8 +379,9 @@ class Positions:
                 LogEvent.POSITIONS_RECALLED,
                 partitions={f"{p.topic}-{p.number}": at.offset for p, at in found.items()},
                 topic=self.topic,
-                meaning="Kafka has deleted these committed offsets. They are taken as they were; "
-                "null is one of which that is not known. To begin anew: onceflow reset",
+                meaning="Kafka has deleted these committed offsets, so they were restored from "
+                "the offset backup. null means that the backup has no exact offset for that "
+                "partition. To start from scratch instead, use 'onceflow reset'",
             )
         return found
 

@@ -192,9 +192,9 @@ class Declarations:
                 raise self.impossible[name]
         if missing:
             raise TopologyError(
-                f"Topic {', '.join(missing)} does not exist, and topic_allow_declare is off, so "
-                "it was not made. Nothing was read from it or sent to it. Create it, or correct "
-                "its name."
+                f"Topic {', '.join(missing)} does not exist and was not created, because "
+                "topic_allow_declare is off. Nothing was read from it or sent to it. Create the "
+                "topic, or fix its name."
             )
 
     async def require_partition(self, name: str, number: int) -> None:
@@ -211,9 +211,9 @@ class Declarations:
             self.seen(found, description)
         if not -1 <= number < self.partition_counts.get(name, 0):
             refused = SerializationError(
-                f"A record for {name} was to go into partition {number}, and the topic has "
-                f"{self.partition_counts.get(name, 0)}, from 0 on. Nothing of it was sent. Leave "
-                "the partition to the key, or correct its number."
+                f"A record was sent to partition {number} of {name}, but the topic's partition "
+                f"count is {self.partition_counts.get(name, 0)} (partitions are numbered from 0). "
+                "The record was not sent. Fix the partition number, or omit it to partition by key."
             )
             refused.is_lasting = True
             raise refused
@@ -223,15 +223,16 @@ class Declarations:
         if name in self.existing or self._app.conf.topic_allow_declare:
             return
         if not await self._clients.admin.ask(
-            f"look for {name}", lambda client, seconds: is_made_on_demand(client, name, seconds)
+            f"look up the topic {name}",
+            lambda client, seconds: is_made_on_demand(client, name, seconds),
         ):
             raise TopologyError(
-                f"Topic {name} does not exist, and topic_allow_declare is off, so it was not made. "
-                "Records on which an agent fails go there, and nothing could be committed any "
-                "more. Nothing was consumed. Create it: kafka-topics.sh --create --topic "
+                f"The dead-letter topic {name} does not exist and was not created, because "
+                "topic_allow_declare is off. Without it, a failed record would block all commits. "
+                "No records were processed. Create it with 'kafka-topics.sh --create --topic "
                 f"{name} --partitions 1 --config cleanup.policy=delete --config retention.ms=-1 "
-                "--config retention.bytes=-1; or let no agent need it, with on_error='skip' or "
-                "'stop'."
+                "--config retention.bytes=-1', or use on_error='skip' or 'stop' for all agents. "
+                "See app/docs/error-handling.md."
             )
 
     async def _look(self, names: Iterable[str]) -> None:
@@ -249,7 +250,7 @@ class Declarations:
             )
             _check_made(dict(zip(missing, made, strict=True)))
         elif missing:
-            log.warning(LogEvent.TOPIC_MISSING, topics=missing, action="create them")
+            log.warning(LogEvent.TOPIC_MISSING, topics=missing, action="create these topics")
         await self._read_bounds([name for name in wanted if name in self.existing])
 
     async def check_table_topics(
@@ -265,7 +266,7 @@ class Declarations:
             if changelogs.setdefault(str(each.changelog_topic_name), each) is not each:
                 raise ConfigError(
                     f"Two tables or aggregates are named {each.name}, and would overwrite each "
-                    "other's rows. Nothing was consumed. Give one of them another name."
+                    "other's entries. No records were processed. Rename one of them."
                 )
         if not changelogs:
             return
@@ -337,10 +338,11 @@ class Declarations:
             await self._create(name)
         elif count != wanted:
             raise TopologyError(
-                f"The topic {name} belongs to the application and has {count} partitions, and "
-                f"{wanted} are needed: keys would land on others than before. Nothing was consumed "
-                f"or changed. Let what it belongs to (a table, a group_by() or a sink) have "
-                f"{count} partitions as before, or another name, under which it begins empty."
+                f"The topic {name} belongs to the application and has {count} partitions, but "
+                f"{wanted} are now required, so keys would map to different partitions than "
+                "before. No records were processed and nothing was changed. Configure the table, "
+                f"group_by() or sink that uses the topic with {count} partitions as before, or "
+                "give it a new name to start with an empty topic. See app/docs/rescaling.md."
             )
 
     def partitions(self, name: str) -> int:
@@ -410,8 +412,9 @@ class Declarations:
                 LogEvent.TOPIC_SETTINGS_UNKNOWN,
                 topics=sorted(names),
                 error=str(error),
-                meaning="a record that a topic does not accept is noticed when Kafka refuses it",
-                action="give the right DescribeConfigs, or leave it so",
+                meaning="the topic settings could not be read, so a record that a topic does not "
+                "accept is detected only when the broker rejects it",
+                action="grant the DescribeConfigs ACL on the topics, or ignore this warning",
             )
 
     async def reread_bounds(self, names: Iterable[str]) -> None:
@@ -465,7 +468,7 @@ def _check_made(made: Mapping[str, BaseException | None]) -> None:
     if failed:
         reasons = "; ".join(str(error) for error in failed.values())
         raise ConfigError(
-            f"Topic {', '.join(failed)} does not exist and could not be made, so nothing was "
-            "consumed. Let who administers the brokers make it: 'onceflow topology MODULE:APP -o "
-            f"commands' prints how. {reasons}"
+            f"Topic {', '.join(failed)} does not exist and could not be created. No records were "
+            "processed. Ask a Kafka administrator to create it: 'onceflow topology MODULE:APP -o "
+            f"commands' prints the commands. {reasons}"
         ) from next(iter(failed.values()))

@@ -189,15 +189,16 @@ class Callbacks:
         if self.context.settings.on_error is not OnError.SKIP:
             raise ProcessingError(
                 f"{table.callback} of table {table.name} failed for {arguments.key!r}: "
-                f"{text_of(failure).reason}. Nothing of this epoch is committed, and it is called "
-                "again when the worker starts. Correct it, or set on_error='skip' to go on as if "
-                "it had done nothing."
+                f"{text_of(failure).reason}. The current transaction was not committed, and the "
+                "callback is called again when the worker restarts. Fix the callback, or set "
+                "on_error='skip' to skip failed calls and discard their effects."
             ) from failure
         log.error(
             LogEvent.WINDOW_CLOSE_FAILED,
             table=table.name,
             key=repr(arguments.key),
-            meaning="on_error is skip: it is over, as if the callback had done nothing",
+            meaning="the call was skipped (on_error='skip'); its effects are discarded and it is "
+            "not retried",
             exc_info=failure,
         )
         if not event.is_untouched:
@@ -217,8 +218,8 @@ class Callbacks:
             failure = error  # The callback awaited something that was cancelled elsewhere.
         if self.gate.stamp is not self.stamp or self.gate.rejected is not None:
             raise StaleAttempt(
-                f"The attempt in which {table.callback} of {table.name} ran was aborted; it is "
-                "called again at the end of the next one. Nothing to do."
+                f"The transaction in which {table.callback} of {table.name} ran was aborted. The "
+                "callback is called again at the end of the next transaction. No action is needed."
             )
         return failure
 

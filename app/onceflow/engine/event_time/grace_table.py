@@ -36,9 +36,9 @@ def with_grace(table: StoredTable, grace: Any, *, has_key_index: bool) -> GraceW
     is_plain = table.WindowWrapper is WindowWrapper and not table.is_global
     if table.expires or has_key_index or not is_plain:
         raise ConfigError(
-            f"Table {table.name}: grace= goes neither with expires=, which is the same time with "
-            "another meaning, nor with key_index=True, nor with sets and global tables. Nothing "
-            "was consumed. Leave one of them out."
+            f"Table {table.name}: grace= cannot be combined with expires=, key_index=True, set "
+            "tables or global tables. No records were processed. Remove grace= or the conflicting "
+            "option. See app/docs/event-time.md."
         )
     windows, grace_ms = cast("HoppingWindows", table.windows), given_ms(table.name, grace=grace)
     try:
@@ -162,9 +162,9 @@ class GraceWrapper(WindowWrapper):
         handler = super()._relative_handler(relative_to)
         if handler is not None:
             raise ConfigError(
-                f"Table {self.name}: with grace=, windows close by the timestamps of records, so "
-                "that they cannot be relative to anything else. Nothing was consumed. If the time "
-                "is in the records, say where: app.topic(..., time='field')."
+                f"Table {self.name}: with grace=, windows use record timestamps and cannot be "
+                "relative to anything else. No records were processed. To take the event time from "
+                "a field, use app.topic(..., time='field'). See app/docs/event-time.md."
             )
         return handler
 
@@ -199,8 +199,8 @@ def check_reader(table: StoredTable, event: RecordEvent) -> None:
     """Refuse writes for several records at once: they have one time, and would be late together."""
     if has_several(event):
         raise ConfigError(
-            f"Table {table.name} was written for a list or batch of records, which would all "
-            "count at the time of one of them. With grace= that decides which are late. Nothing "
-            "of this epoch is committed. Iterate over single records, or use expires= in place of "
-            "grace=."
+            f"Table {table.name} was written while processing a list or batch of records. All of "
+            "them would get the timestamp of one record, which with grace= also determines whether "
+            "they are late. The current transaction was not committed. Iterate over single "
+            "records, or use expires= instead of grace=."
         )

@@ -46,8 +46,9 @@ class LateWarnings:
                     table=source.name,
                     records=late[source.name],
                     topics=sorted(silent),
-                    meaning="these records came after a pause, in which event time went on and "
-                    "closed their windows; onceflow_late_records_total counts them from now on",
-                    action="give the topic a longer idle_after=, such as app.topic(..., "
-                    "idle_after=600), or the table more grace=",
+                    meaning="these records are late because the watermark advanced and closed "
+                    "their windows while the partition was idle; further late records are counted "
+                    "in onceflow_late_records_total",
+                    action="increase the topic's idle timeout, as in app.topic(..., "
+                    "idle_after=600), or the table's grace=",
                 )

@@ -22,14 +22,15 @@ def note_patience(context: Context, topics: Iterable[str], idle_after: Any) -> N
         patience = Patience(-1)
     if patience.idle_after_ms < 0:
         raise ConfigError(
-            f"idle_after={idle_after!r} is no length of time. Nothing was consumed. Give seconds "
-            "or a timedelta."
+            f"idle_after={idle_after!r} is not a valid duration. No records were processed. Pass "
+            "seconds or a timedelta."
         )
     for name in topics:
         known = context.patience.setdefault(name, patience)
         if known != patience:
             both = f"{known.idle_after_ms / 1000:g} and {patience.idle_after_ms / 1000:g}"
             raise ConfigError(
-                f"The topic {name} is declared twice, with idle_after of {both} seconds. Nothing "
-                "was consumed. Give both the same, or leave it out at one of them."
+                f"The topic {name} is declared twice with different values of idle_after: {both} "
+                "seconds. No records were processed. Use the same value in both declarations, or "
+                "set it in only one."
             )

@@ -39,8 +39,8 @@ def with_sessions(
 ) -> Any:
     if table.WindowWrapper is not WindowWrapper or table.is_global or table.window is not None:
         raise ConfigError(
-            f"Table {table.name}: session() goes neither with other windows nor with sets and "
-            "global tables. Nothing was consumed. Use app.Table(...).session(...)."
+            f"Table {table.name}: session() cannot be combined with other windows, set tables or "
+            "global tables. No records were processed. Use app.Table(...).session(...)."
         )
     check_merge(table.name, merge)
     gap_ms, grace_ms = given_ms(table.name, gap=gap), given_ms(table.name, grace=grace)
@@ -81,7 +81,7 @@ class SessionPartition(TimedPartition):
     )
 
     alarm = b"session"
-    written_by = "Sessions are changed with table[key], in the agent that reads the records."
+    written_by = "Update a session window with table[key], in the agent that reads the records."
 
     def __init__(
         self,
@@ -223,9 +223,9 @@ class SessionWrapper(LookupsOfTable, FaustWindowWrapper):
     def _relative_handler(self, relative_to: Any) -> None:
         if relative_to is not None:
             raise ConfigError(
-                f"Table {self.name}: sessions are made of the timestamps of records, so that they "
-                "cannot be relative to anything else. Nothing was consumed. Send records with the "
-                "time that counts as their timestamp."
+                f"Table {self.name}: session windows use record timestamps and cannot be relative "
+                "to anything else. No records were processed. Send the records with their event "
+                "time as the timestamp."
             )
 
     def change(self, key: Any, event: Any, change: Callable[[Callable[[], Any]], Any]) -> None:

@@ -50,9 +50,9 @@ def with_sliding(table: StoredTable, merge: Any, grace: Any) -> SlidingWrapper:
     is_plain = table.WindowWrapper is WindowWrapper and not table.is_global
     if not is_plain or table.closes_windows() or not is_json(table.value_serializer):
         raise ConfigError(
-            f"Table {table.name}: sliding windows go neither with on_window_close, as they do not "
-            "close, nor with sets and global tables, nor with values that are not kept as JSON. "
-            "Nothing was consumed. Leave these out."
+            f"Table {table.name}: sliding windows cannot be combined with on_window_close (they "
+            "never close), set tables, global tables, or values that are not stored as JSON. No "
+            "records were processed. Remove the conflicting option."
         )
     check_merge(table.name, merge)
     size_ms = int(cast("HoppingWindows", table.windows).size_s) * 1000
@@ -219,9 +219,9 @@ class SlidingWrapper(GraceWrapper):
 
     def __delitem__(self, key: Any) -> None:
         raise ConfigError(
-            f"Table {self.name}: {key!r} cannot be deleted from sliding windows, whose values go "
-            "when their time has passed. Nothing of this epoch is committed. Set the value of the "
-            "record's time instead, as by table[key] = 0."
+            f"Table {self.name}: {key!r} cannot be deleted, because values in sliding windows are "
+            "removed only when they expire. The current transaction was not committed. Set the "
+            "value at the record's timestamp instead, as in table[key] = 0."
         )
 
 

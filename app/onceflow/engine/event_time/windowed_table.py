@@ -203,9 +203,9 @@ class WindowSet(FaustWindowSet):
             return w
         name = self.table.name
         raise TypeError(
-            f"Table {name} has windows, so {name}[key] stands for all windows of the key, and has "
-            f"no {w!r:.200} itself. Take the value of the record's window, {name}[key].value(), "
-            f"change that, and set it: {name}[key] = value"
+            f"Table {name} is windowed, so {name}[key] represents all windows of the key and has "
+            f"no item {w!r:.200}. Read the value of the current record's window with "
+            f"{name}[key].value(), modify it, and assign it back: {name}[key] = value"
         )
 
     def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:
@@ -405,9 +405,9 @@ class WindowWrapper(LookupsOfTable, FaustWindowWrapper):
         seconds = seconds_of(moment)
         if not math.isfinite(seconds):
             raise DeserializationError(
-                f"Table {self.name}: its windows are relative to {moment!r} for this record, which "
-                "is no time, so that no window could be chosen. Give seconds since 1970, a "
-                "datetime or its ISO 8601 text; filter records without one before."
+                f"Table {self.name}: the record's event time, {moment!r}, is not a valid time, so "
+                "the record cannot be assigned to a window. Use a Unix timestamp in seconds, a "
+                "datetime or an ISO 8601 string, and filter out records that have none."
             )
         return seconds
 

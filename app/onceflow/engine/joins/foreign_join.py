@@ -292,24 +292,27 @@ class ForeignKey(TableJoin):
         """Make the topics; see `TableJoin.declare`."""
         if not self.right.followed:
             raise ConfigError(
-                f"Join {self.name}: a foreign key is looked for where records with that key go, "
-                f"and table {self.right.name} follows no topic. Nothing was consumed. Let it do "
-                f'so: app.Table("{self.right.name}").follow(changes).'
+                f"Join {self.name}: table {self.right.name} does not follow a topic. A foreign-key "
+                "join needs that topic's partitioning to locate a key. No records were processed. "
+                "Materialize the table from a topic: "
+                f'app.Table("{self.right.name}").follow(changes). See app/docs/joins.md.'
             )
         naming = context_of(self.right.app).naming
         named = {topic for topic in self.right.followed if topic in naming and naming[topic].keys}
         if named:
             raise ConfigError(
-                f"Join {self.name}: the keys of {', '.join(sorted(named))} name their schemas, by "
-                "which other programs choose the partition as well. So nobody can tell where a row "
-                f"of table {self.right.name} is. Nothing was consumed. Send the changes on to a "
-                "topic with key_type=str, and let the table follow that one."
+                f"Join {self.name}: the keys of {', '.join(sorted(named))} contain a Schema "
+                "Registry id, which affects the partition that producers choose, so the join "
+                f"cannot locate an entry of table {self.right.name}. No records were processed. "
+                "Forward the changes to a topic with key_type=str, and have the table follow that "
+                "topic."
             )
         if self.right.followed & {str(join.pairs) for join in self.context.table_joins}:
             raise ConfigError(
-                f"Join {self.name}: table {self.right.name} follows another join of tables, whose "
-                "results are not where records with their keys go. Nothing was consumed. Let an "
-                "agent send() them to a topic, and the table follow that."
+                f"Join {self.name}: table {self.right.name} follows another table-table join, "
+                "whose results are not partitioned by their key. No records were processed. "
+                "Forward the results to a topic with send() in an agent, and have the table follow "
+                "that topic."
             )
         await super().declare(sources)
 
@@ -342,9 +345,9 @@ class ForeignKey(TableJoin):
         found = self._of_topic.decode_key(encoded) if isinstance(encoded, bytes) else None
         if found is None or (keys in PLAIN_KEYS and found.__class__ is not keys):
             raise SerializationError(
-                f"Join {self.name}: the foreign key {key!r} is no key of the topic that table "
-                f"{self.right.name} follows. The row is not stored. Let by= return one, such as "
-                "by=lambda row: str(row.number)."
+                f"Join {self.name}: the foreign key {key!r} is not a valid key for the topic that "
+                f"table {self.right.name} follows. The entry was not stored. Make by= return the "
+                "topic's key type, as in by=lambda row: str(row.number)."
             )
         # "7" and 7.0 may stand for the key 7, whose row is in the partition that 7 chooses.
         again = self._of_topic.encode_key(found)
@@ -371,9 +374,9 @@ class ForeignKey(TableJoin):
             return self.question_of(self._of_left.decode_value(row))
         except Exception as error:
             raise ProcessingError(
-                f"Join {self.name}: by= fails for {row!r:.200}, which was in table "
-                f"{self.left.name} before the join: {text_of(error).reason}. Nothing "
-                "of this epoch is committed. Let by= return None for such rows."
+                f"Join {self.name}: by= failed for {row!r:.200}, an entry that was in table "
+                f"{self.left.name} before the join was added: {text_of(error).reason}. The current "
+                "transaction was not committed. Make by= return None for such entries."
             ) from error
 
     @cached_property
@@ -480,9 +483,9 @@ def join_tables(left: StoredTable, right: Any, wish: JoinWish) -> Any:
     """Declare a join of two tables; returns the topic of its pairs."""
     if not isinstance(cast("object", right), CollectionT):
         raise ConfigError(
-            f"table.join() takes a table, and {right!r} is none. Nothing was consumed. To join "
-            "records of two topics that lie close together in time, use app.join(orders, payments, "
-            "within=(0, 900))."
+            f"table.join() takes a table, but got {right!r}. No records were processed. For a "
+            "stream-stream join of two topics, use app.join(orders, payments, within=(0, 900)). "
+            "See app/docs/joins.md."
         )
     name = wish.name or f"{left.name}-{right.name}"
     _check(left, right, name)
@@ -502,11 +505,14 @@ def join_tables(left: StoredTable, right: Any, wish: JoinWish) -> Any:
 def _check(left: StoredTable, right: Any, name: str) -> None:
     check_plain(name, left, right)
     if left.app is not right.app:
-        raise ConfigError(f"Join {name}: its tables are of two apps. Nothing was consumed.")
+        raise ConfigError(
+            f"Join {name}: the two tables belong to different applications. No records were "
+            "processed. Join tables of the same application."
+        )
     if name in left.app.tables:
         raise ConfigError(
-            f"There is a table or join {name} already. Nothing was consumed. Give this join "
-            "another name=."
+            f"A table or join named {name} already exists. No records were processed. Give this "
+            "join a different name=."
         )
 
 
@@ -515,8 +521,8 @@ def _kind(name: str, wish: JoinWish) -> JoinKind:
     if wish.how not in kinds:
         why = "" if wish.by is None else " with by=, because the results have the left table's keys"
         raise ConfigError(
-            f"Join {name}: how={wish.how!r} cannot be used{why}. Nothing was consumed. Use one of "
-            f"{', '.join(kinds)}."
+            f"Join {name}: how={wish.how!r} is not supported{why}. No records were processed. Use "
+            f"one of {', '.join(kinds)}."
         )
     return JoinKind(wish.how)
 
@@ -529,16 +535,16 @@ def _key_in(left: StoredTable, name: str, by: Any) -> Callable[[Any], Any]:
         if callable(by):
             return by
         raise ConfigError(
-            f"Join {name}: by={by!r} is neither a field nor a function. Nothing was consumed. Give "
-            f"the name of the field of {left.name} that has the other table's key."
+            f"Join {name}: by={by!r} is neither a field nor a function. No records were processed. "
+            f"Specify the field of {left.name} that holds the foreign key."
         )
     model: Any = left.value_type
     if isinstance(model, type) and issubclass(model, Record):
         fields = cast("Any", model)._options.fields  # noqa: SLF001 - Faust's description of it
         if by not in fields:
             raise ConfigError(
-                f"Join {name}: {model.__name__} has no field {by!r}. Nothing was consumed. It has "
-                f"{', '.join(fields)}."
+                f"Join {name}: {model.__name__} has no field {by!r}. No records were processed. "
+                f"Use one of its fields: {', '.join(fields)}."
             )
     field = attrgetter(by)
 

@@ -433,10 +433,10 @@ def _check_sides(join: str, stored: bytes | None, sides: Mapping[str, list[Side]
         now = sides.get(topic, former)
         if not {*former}.intersection(now):
             raise ConfigError(
-                f"Join {join}: records of {topic} wait in it on the {former[0]} side, and the "
-                f"topic is on the {now[0]} one now, so that they would meet their own kind. "
-                "Nothing was consumed. Give the join another name=, under which it begins empty, "
-                "or change the sides back."
+                f"Join {join} has buffered records of {topic} on the {former[0]} side, but the "
+                f"topic is now on the {now[0]} side, so its records would be joined with each "
+                "other. No records were processed. Swap the sides back, or give the join a new "
+                "name= to start with empty state."
             )
 
 

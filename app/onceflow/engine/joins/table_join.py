@@ -101,9 +101,9 @@ def check_plain(name: str, *tables: Any) -> None:
     for table in tables:
         if table.is_global or table.layout is not KeyLayout.PLAIN:
             raise ConfigError(
-                f"Join {name}: {table.name} is no plain table. Nothing was consumed. Join tables "
-                "without windows, sets or a history. A GlobalTable needs no join: look it up in "
-                "the agent."
+                f"Join {name}: {table.name} is not a plain table. Windowed, set, versioned and "
+                "global tables cannot be joined. No records were processed. Use a plain table. A "
+                "GlobalTable needs no join: look up its keys in the agent. See app/docs/joins.md."
             )
 
 
@@ -111,9 +111,10 @@ def check_counts(name: str, left: StoredTable, right: StoredTable) -> None:
     """Check that rows with equal keys are on the same worker."""
     if left.partition_count != right.partition_count:
         raise ConfigError(
-            f"Join {name}: {left.name} has {left.partition_count} partitions, and {right.name} "
-            f"{right.partition_count}, so that rows with the same key are on different workers. "
-            "Nothing was consumed. Give both the same number, or name what they meet by with by=."
+            f"Join {name}: the tables are not co-partitioned. {left.name} has "
+            f"{left.partition_count} partitions and {right.name} has {right.partition_count}, so "
+            "entries with the same key are on different workers. No records were processed. Give "
+            "both the same partition count, or use a foreign-key join (by=). See app/docs/joins.md."
         )
 
 
@@ -299,9 +300,9 @@ class EqualKeys(TableJoin):
         left, right = self.left.followed_keys, self.right.followed_keys
         if {left, right} <= PLAIN_KEYS and (left is str) != (right is str):
             raise ConfigError(
-                f"Join {self.name}: the keys of {self.left.name} are {left.__name__}, and those of "
-                f"{self.right.name} {right.__name__}, so that none is equal to another. Nothing "
-                "was consumed. Give the topics that they follow the same key_type."
+                f"Join {self.name}: the keys of {self.left.name} are {left.__name__}, but the keys "
+                f"of {self.right.name} are {right.__name__}, so they would never match. No records "
+                "were processed. Set the same key_type on the topics that the tables follow."
             )
         check_counts(self.name, self.left, self.right)
         await super().declare(sources)
@@ -426,9 +427,10 @@ class JoinState(PassingPartition):
         former = store.get(codec.name, _TERMS)
         if former not in {None, terms}:
             raise ConfigError(
-                f"Join {codec.name} began with {former.decode()}, and has {terms.decode()} now. "
-                "What was sent before would not be corrected. Nothing was consumed. Give the join "
-                "another name=, so that it begins again, or bring the former program back."
+                f"Join {codec.name} was created with {former.decode()}, but now has "
+                f"{terms.decode()}. Results that were already emitted would not be corrected. No "
+                "records were processed. Give the join a new name= to compute it from scratch, or "
+                "deploy the previous code again."
             )
 
     def touched(

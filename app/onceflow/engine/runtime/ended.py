@@ -43,8 +43,9 @@ def leave(runtime: Parts, error: BaseException, exit_code: int) -> None:
         os._exit(exit_code)
     app = cast("Any", runtime.app)
     runtime.ended = ApplicationEnded(
-        f"The application {app.conf.id} has ended in this process: {message_of(error)} Nothing is "
-        "sent, processed or answered here any more. Start the process again when it is corrected."
+        f"The application {app.conf.id} has stopped in this process: {message_of(error)} It no "
+        "longer sends records, processes input or serves queries. Fix the cause, then restart the "
+        "process."
     )
     runtime.gate.close(())
     runtime.sender.end(runtime.ended)

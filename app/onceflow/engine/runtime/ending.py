@@ -187,7 +187,7 @@ class BoundedRun:
                     return await self._runtime.clients.admin.end_offsets(partitions)
             except Unreachable as error:
                 self._runtime.trouble.note(error)
-            await self._wait({"the worker begins": 1})
+            await self._wait({"worker startup": 1})
 
     async def _left(self, ends: Mapping[Partition, int]) -> dict[str, int]:
         """Return how many records are left to read, by name of their partition or join."""
@@ -207,7 +207,7 @@ class BoundedRun:
             return left | {f"join {name}": 1 for name in busy}
         except Unreachable as error:
             self._runtime.trouble.note(error)
-            return {"Kafka does not answer": 1}
+            return {"Kafka is unavailable": 1}
 
     async def _left_in_sinks(self) -> dict[str, int]:
         """Return the sinks with rows left to write. Reading and closing do not wait for them."""
@@ -217,9 +217,9 @@ class BoundedRun:
             left = {f"sink {name}": 1 for name, each in appliers if not await each.is_drained()}
         except Unreachable as error:
             runtime.trouble.note(error)
-            return {"Kafka does not answer": 1}
+            return {"Kafka is unavailable": 1}
         if runtime.inbox.machine.branch.is_left:
-            left["prepared rows in two-phase sinks"] = 1
+            left["prepared transactions in two-phase-commit sinks"] = 1
         return left
 
     async def _close(self) -> None:
@@ -233,7 +233,9 @@ class BoundedRun:
 
     async def _wait_for_all_partitions(self) -> None:
         while elsewhere := self._elsewhere():
-            await self._wait({f"{p.topic}[{p.number}] at another worker": 1 for p in elsewhere})
+            await self._wait(
+                {f"{p.topic}[{p.number}] owned by another worker": 1 for p in elsewhere}
+            )
 
     def _elsewhere(self) -> frozenset[Partition]:
         """Return the partitions that other workers still have, or that are being taken over."""
@@ -250,7 +252,7 @@ class BoundedRun:
         until_s, was_behind = time.monotonic() + _FOLLOW_S_MAX, False
         while clocks.dues(*clocks.timed()) and clocks.are_behind() and time.monotonic() < until_s:
             was_behind = True
-            await self._wait({"event time of the application's own topics": 1})
+            await self._wait({"watermarks of internal topics": 1})
         if was_behind:
             await self._read()
         is_fed, counting = self._has_receivers() or self._feeds_itself(), Counting(runtime)
@@ -324,7 +326,7 @@ class BoundedRun:
                 if table.follows_clock and table.closes_windows()
                 for part in table.parts.values()
             )
-        return {"windows, sessions and timers to be closed": self._open}
+        return {"open windows, sessions and timers": self._open}
 
     def _has_receivers(self) -> bool:
         """Return whether results of one table may count in another, which must then close later.
@@ -361,11 +363,11 @@ class BoundedRun:
         if now_s - self._moved_s > STILL_S_MAX:
             cause = runtime.trouble.last()
             raise StandsStill(
-                "The run cannot reach its end. "
-                f"Nothing has moved for {STILL_S_MAX:.0f} s. Left are {shown}. "
-                f"Last error: {cause or 'none'}. What is done is committed. See that "
-                "all partitions have a leader and that no other worker of the application runs, "
-                "then start it again: it goes on there."
+                f"The bounded run cannot finish: it has made no progress for {STILL_S_MAX:.0f} s. "
+                f"Waiting for: {shown}. Last error: {cause or 'none'}. The work done so far is "
+                "committed. Check that all partitions have a leader and that no other worker of "
+                "the application is running, then restart the run; it resumes where it stopped. "
+                "See app/docs/backfills.md."
             )
         await asyncio.sleep(LOOK_S)
 

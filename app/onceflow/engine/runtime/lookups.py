@@ -48,7 +48,7 @@ async def look_up(
         async with asyncio.timeout(wanted.wait_s + STATE_ANSWER_S):
             document = await answer(question)
     except TimeoutError:
-        raise Unanswered(503, "Kafka, or the worker that has the row, does not answer.") from None
+        raise Unanswered(503, "Kafka or the worker that owns the key did not respond.") from None
     rows, as_of = document.get("rows"), document["as_of"]
     if rows is None:
         rows, as_of = [document] if document["partition"] is not None else [], [as_of]

@@ -76,11 +76,12 @@ class OtherPrograms:
             return True
         app_id, names = self.context.app.conf.id, ", ".join(topics)
         raise TopologyError(
-            f"Another program with the id {app_id} runs, or another version of this one: it reads "
-            f"{names}, which this one does not, and writes into the same changelogs. Rows of both "
-            "would be lost. This worker ends. Give one of them another id; or, if this is the next "
-            "version, stop all workers of the former one first. A worker that was killed leaves "
-            "the group when its session ends."
+            f"Another application with the id {app_id}, or another version of this one, is "
+            f"running: it reads {names}, which this one does not, and writes to the same "
+            "changelogs. Both would lose state, so this worker is stopping. Give one of the "
+            "applications a different id. If this is a new version, first stop all workers of the "
+            "previous version. A killed worker stays in the group until its session times out. See "
+            "app/docs/deploying-changes.md."
         )
 
     async def _topics_of_others(self) -> list[str]:

@@ -259,25 +259,31 @@ class Queries(EndsWithEpoch):
     def _check(self, target: Target, question: Question) -> None:
         """Refuse a question that neither this worker nor a later attempt can answer."""
         if question.owner not in {"", self._runtime.incarnation}:
-            raise Unanswered(421, "The question is for a worker that has ended.")
+            raise Unanswered(421, "The query was addressed to a worker instance that has stopped.")
         is_versioned = isinstance(target.shape, VersionedShape)
         if question.at_ms is not None and (not is_versioned or question.key is None):
-            raise Unanswered(400, "at= is for a key of a table with history=.")
+            raise Unanswered(400, "at= requires a key and a versioned table (history=).")
         unknown = {each.topic for each in question.after} - self._runtime.partition_counts.keys()
         if unknown:
-            raise Unanswered(400, "after= names a topic that the application does not read.")
+            raise Unanswered(400, "after= specifies a topic that the application does not read.")
         if question.after and question.read is Read.EVENTUAL:
             raise Unanswered(
-                400, "after= goes with read=weak or read=strong: other copies are older."
+                400,
+                "after= requires read=weak or read=strong, because an eventual read may use a "
+                "stale copy.",
             )
         if question.read is Read.STRONG and not self.is_provable:
             raise Unanswered(
                 501,
-                "read=strong needs the application's topic of positions. The worker's log says why "
-                "it is not kept (positions_not_kept).",
+                "read=strong requires the offset backup topic, which is unavailable. See the event "
+                "positions_not_kept in the worker's log for the reason.",
             )
         if any(number >= target.partition_count for number in question.partitions):
-            raise Unanswered(400, f"The table has {target.partition_count} partitions.")
+            raise Unanswered(
+                400,
+                "The partition does not exist. The table's partition count is "
+                f"{target.partition_count}.",
+            )
 
     async def _of_key(self, target: Target, question: Question, until_s: float) -> list[Answer]:
         """Ask the partition that the key chooses, and the others if they may have rows of it."""
@@ -303,7 +309,9 @@ class Queries(EndsWithEpoch):
         if question.next:
             number, _, start = question.next.partition(".")
             if not number.isdigit() or int(number) not in numbers:
-                raise Unanswered(400, "next= is not what the last answer had.")
+                raise Unanswered(
+                    400, "next= is invalid. Pass the value from the previous response."
+                )
             numbers = numbers[numbers.index(int(number)) :]
         parts: list[Answer] = []
         left, following = question.limit, None
@@ -343,8 +351,8 @@ class Queries(EndsWithEpoch):
             if len(found) < len(numbers) and not await self._changed(until_s):
                 raise Unanswered(
                     503,
-                    "The partition changes hands, its records are not committed yet, or the "
-                    "address of its worker is not known.",
+                    "The partition is being reassigned, its records are not committed yet, or the "
+                    "address of its owner is unknown.",
                 )
         return [found[number] for number in numbers]
 
@@ -417,7 +425,7 @@ class Queries(EndsWithEpoch):
             elif way is Way.PASS_ON:
                 others[self._owners[task]].append(number)
             elif way is Way.REFUSE:
-                raise Unanswered(421, "This worker does not have the partition.")
+                raise Unanswered(421, "This worker does not own the partition.")
         return here, others
 
     def is_here(self, target: Target, number: int) -> bool:
@@ -569,10 +577,10 @@ class Queries(EndsWithEpoch):
         await self._find_owners([task])
         owner = self._owners.get(task)
         if owner is None:
-            raise Unanswered(503, "The partition changes hands.")
+            raise Unanswered(503, "The partition is being reassigned.")
         place = await self._place(owner)
         if place is None:
-            raise Unanswered(503, "The address of the worker that has the partition is not known.")
+            raise Unanswered(503, "The address of the worker that owns the partition is unknown.")
         return place
 
     async def _place(self, owner: Incarnation) -> WorkerPlace | None:
@@ -599,8 +607,8 @@ class Queries(EndsWithEpoch):
         if self.workers is None:
             raise Unanswered(
                 501,
-                "Another worker has the partition, and workers may not ask each other: set "
-                "http_state_token_file on all of them.",
+                "Another worker owns the partition, and the query cannot be forwarded without a "
+                "token. Set http_state_token_file on all workers.",
             )
         place = await self._place(owner)
         if place is None:
@@ -608,7 +616,7 @@ class Queries(EndsWithEpoch):
             return []
         if not place.url:
             raise Unanswered(
-                501, "The worker that has the partition has no HTTP server (http=off)."
+                501, "The worker that owns the partition has no HTTP server (http=off)."
             )
         wait_s = max(0.0, round(until_s - time.monotonic(), 3))
         asked = question._replace(owner=owner, partitions=tuple(numbers), wait_s=wait_s)
@@ -629,7 +637,7 @@ class Queries(EndsWithEpoch):
 def _told(asked: Asked, answering: asyncio.Task[Answer]) -> None:
     """Send the outcome of a search back."""
     if answering.cancelled():
-        asked.answer(Unanswered(503, "The worker ends."))
+        asked.answer(Unanswered(503, "The worker is shutting down."))
         return
     error = answering.exception()
     if error is None:
@@ -637,7 +645,7 @@ def _told(asked: Asked, answering: asyncio.Task[Answer]) -> None:
     elif isinstance(error, Unanswered):
         asked.answer(error)
     else:
-        asked.answer(Unanswered(500, f"The question failed: {type(error).__name__}."))
+        asked.answer(Unanswered(500, f"The query failed: {type(error).__name__}."))
         raise error  # The event loop logs it.
 
 
@@ -645,7 +653,7 @@ def unanswered(error: OnceflowError) -> Unanswered:
     """Return the error for a client, without its text: that may contain a key."""
     if isinstance(error, Unanswered):
         return error
-    return Unanswered(503, f"There is no answer now: {type(error).__name__}.")
+    return Unanswered(503, f"The query cannot be served at the moment: {type(error).__name__}.")
 
 
 def partition_of(shape: Shape, question: Question, count: int) -> int:
@@ -670,7 +678,9 @@ def _start(question: Question) -> bytes:
     try:
         return bytes.fromhex(question.next)
     except ValueError:
-        raise Unanswered(400, "next= is not what the last answer had.") from None
+        raise Unanswered(
+            400, "next= is invalid. Pass the value from the previous response."
+        ) from None
 
 
 def _wish(question: Question) -> RowWish:
@@ -689,7 +699,7 @@ def _page_at(target: Target, shape: Shape, question: Question, number: int) -> R
     for form in forms_in(question):
         version = target.source.parts[number].committed_at(form, question.at_ms)
         if version is None:
-            raise Unanswered(410, "The table does not know the value at that time any more.")
+            raise Unanswered(410, "The table's history no longer includes that time.")
         if version.row is not None:
             value = cast("TableShape", shape).value(version.row)
             return RowPage([ShownRow(shape.key(form), None, value)], None)

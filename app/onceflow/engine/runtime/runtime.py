@@ -158,9 +158,11 @@ class Runtime(Parts):
             librdkafka=librdkafka_version(),
             directory=str(self.stores.directory),
         )
-        page = "" if self._http is None else f" Its page: {self._http.url}"
+        page = "" if self._http is None else f" Status page: {self._http.url}"
         where = self.clients.config.bootstrap_servers
-        announce(f"{self.app.conf.id} runs on the Kafka at {where}.{page}  Ctrl-C stops it.")
+        announce(
+            f"{self.app.conf.id} is running against Kafka at {where}.{page}  Press Ctrl-C to stop."
+        )
 
     async def _look_at_growth(self) -> None:
         """Find out whether the application is getting more partitions."""
@@ -169,23 +171,26 @@ class Runtime(Parts):
             return
         if growth.stage in (Stage.MOVING, Stage.RETURNING):
             raise DataAtRisk(
-                f"The rows of {self.app.conf.id} are on their way into other partitions. Nothing "
-                "was consumed. Let 'onceflow rescale' end; if it was interrupted, run it again, "
-                "as it was begun."
+                f"A rescale of {self.app.conf.id} is redistributing its state. No records were "
+                "processed. Wait for 'onceflow rescale' to finish. If it was interrupted, run it "
+                "again with the same arguments. See app/docs/rescaling.md."
             )
         if self.is_settling and self.ending.is_cut_short:
             raise ConfigError(
-                f"Records wait in new partitions of {', '.join(growth.topics)}, and a run up to "
-                "the end would close windows without them. Nothing was consumed. Run 'onceflow "
-                "rescale' again with --execute first, which lets them be read."
+                f"A rescale is not finished: the new partitions of {', '.join(growth.topics)} are "
+                "not read yet, so a bounded run would close windows without their records. No "
+                "records were processed. Run 'onceflow rescale' again with --execute to finish the "
+                "rescale first. See app/docs/rescaling.md."
             )
         self.clients.admin.counts = growth.counts
         if self.is_settling:
             log.warning(
                 LogEvent.PARTITIONS_SETTLING,
                 topics={name: [at.before, at.count] for name, at in growth.topics.items()},
-                meaning="the new partitions are not read yet, and event time stands still",
-                action="run 'onceflow rescale' again with --execute once it says that it can",
+                meaning="a rescale is not finished: the new partitions are not read yet, and the "
+                "watermark does not advance",
+                action="run 'onceflow rescale' again with --execute once it reports that the new "
+                "partitions have settled",
             )
 
     def name_lines(self) -> None:
@@ -224,8 +229,8 @@ class Runtime(Parts):
             log.warning(
                 LogEvent.ROWS_IN_CLEAR,
                 url=settings.http_advertised,
-                action="advertise https://, or, if the network keeps others out, set "
-                "http_exposure=allow",
+                action="advertise an https:// URL, or set http_exposure=allow if the network is "
+                "trusted",
             )
         self._http = HttpServer(
             HttpAddress(address.host, address.port, origin),

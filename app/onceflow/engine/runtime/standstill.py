@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
-_GROUP = "the consumer group has not told this worker its partitions"
-_SENDS = "sends without a record wait"
+_GROUP = "the worker has been waiting for a partition assignment from the consumer group"
+_SENDS = "records sent from outside an agent have been waiting to be committed"
 
 
 class StandstillWatch:
@@ -59,8 +59,8 @@ class StandstillWatch:
             log.error(
                 LogEvent.STANDS_STILL,
                 error=why,
-                meaning="nothing of it is lost; the worker is not ready, and leaves if it lasts "
-                "and a fresh one may do better",
+                meaning="the worker is stalled and reports that it is not ready; no data is lost. "
+                "It exits if the stall continues and a restart could help",
             )
         self._is_told = stands is not None
         if stands is not None and stands.is_hopeless and self._leaving is None:
@@ -145,14 +145,18 @@ class StandstillWatch:
         what = stands.what
         if isinstance(what, Partition):
             at = self._runtime.inbox.machine.committed_offsets.get(what)
-            place = "is not taken over" if at is None else f"has input and stays at offset {at}"
+            place = (
+                "has been waiting for its takeover"
+                if at is None
+                else f"has unprocessed input and has been at offset {at}"
+            )
             what = f"{what.topic}[{what.number}] {place}"
         error = self._runtime.trouble.last()
         said = error if isinstance(error, OnceflowError) else error and text_of(error).reason
-        cause = "no error was told" if error is None else f"last error: {said}"
+        cause = "no error was reported" if error is None else f"last error: {said}"
         held = self._runtime.epochs.holding.partitions
         if isinstance(stands.what, Partition) and stands.what in held:
-            cause = "a sink does not take its rows"
+            cause = "a sink is not accepting its rows"
         return f"{what} for {stands.stood_s:.0f} s; {cause}"
 
     async def _leave(self, why: str) -> None:
@@ -168,11 +172,12 @@ class StandstillWatch:
             self._leaving = None
             return
         except OnceflowError as error:
-            why = f"{why}; asked for its input, Kafka says: {error}"
+            why = f"{why}; fetching the end offsets of the input failed: {error}"
         runtime.fail(
             StandsStill(
-                f"{why}. The brokers answer, so a fresh worker may do better: this one ends. "
-                "Nothing is lost. Start it again, as a supervisor does by itself; if it comes "
-                "to this again, keep the log and report it."
+                f"{why}. The brokers are reachable, so a restart may help, and this worker is "
+                "exiting. No data is lost. Restart the worker (a supervisor does so "
+                "automatically). If it stalls again, keep the log and report the problem. See "
+                "app/docs/troubleshooting.md."
             )
         )

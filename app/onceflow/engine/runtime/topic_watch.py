@@ -114,19 +114,19 @@ class TopicWatch:
             found = await self._clients.admin.topics(names)
         missing = ", ".join(sorted(names - found.keys()))
         raise DataAtRisk(
-            f"The topic {missing} was deleted, and {self._context.app.conf.id} reads it or keeps "
-            "its state there. This worker ends; what was in the topic is not in Kafka any more. "
-            "Restore it with its records; or let the application begin anew: make the topic, and "
-            "run 'onceflow reset MODULE:APP --execute'."
+            f"The topic {missing} was deleted, but {self._context.app.conf.id} reads it or stores "
+            "state in it. Its records are no longer in Kafka, and this worker is stopping. Restore "
+            "the topic with its records, or create it and reset the application with 'onceflow "
+            "reset MODULE:APP --execute'. See app/docs/troubleshooting.md."
         )
 
     def _check_positions(self, topic: TopicDescription) -> None:
         known, self._positions_id = self._positions_id or topic.topic_id, topic.topic_id
         if known != topic.topic_id:
             raise OnceflowError(
-                f"The topic {topic.name} was deleted and made again while this worker ran. Nothing "
-                "is lost, but the positions that it had are gone, and Kafka deletes its own after "
-                "a week without workers. Start the worker again: it writes them anew."
+                f"The topic {topic.name} was deleted and recreated while this worker was running. "
+                "No data is lost, but the offset backup is gone, and Kafka expires committed "
+                "offsets after a week without workers. Restart the worker to rewrite the backup."
             )
 
     async def _check_settings(self) -> None:
@@ -146,11 +146,10 @@ class TopicWatch:
         for name in sorted(between):
             if "compact" in configs[name].get("cleanup.policy", ""):
                 raise TopologyError(
-                    f"The topic {name} is compacted: records that a later one of their key "
-                    "replaces would be gone before they are processed. No worker goes on with it. "
-                    "Run "
-                    f"kafka-configs.sh --bootstrap-server {servers} --alter --entity-type topics "
-                    f"--entity-name {name} --add-config cleanup.policy=delete"
+                    f"The topic {name} is compacted, so Kafka could delete records before they are "
+                    "processed. Workers will not run with this setting. Run kafka-configs.sh "
+                    f"--bootstrap-server {servers} --alter --entity-type topics --entity-name "
+                    f"{name} --add-config cleanup.policy=delete"
                 )
 
     def measure(self, now_s: float) -> None:

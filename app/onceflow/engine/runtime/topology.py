@@ -349,8 +349,8 @@ class _Collector:
         """Add the repartition topics of an agent's ``group_by`` calls."""
         if agent.mentioned.has_unknown_groups:
             self._notes.append(
-                f"agent {agent.name}: the topic of a group_by() has a name that is only known when "
-                "it runs"
+                f"agent {agent.name}: the name of a group_by() repartition topic is known only at "
+                "run time"
             )
         for grouping in agent.mentioned.groupings:
             for source in own:
@@ -430,10 +430,11 @@ async def warn_of_left(runtime: Parts) -> None:
             LogEvent.RECORDS_LEFT_BEHIND,
             topic=topic,
             records_at_most=records,
-            meaning="an earlier program read them, for an agent, a group_by() or a join that is "
-            "gone or has another name now; what is left there is not processed",
-            action="give it its former name, also the agent around a group_by(), or read the topic "
-            "with an agent",
+            meaning="an earlier version of the application read this topic for an agent, "
+            "group_by() or join that has been removed or renamed; the remaining records are not "
+            "processed",
+            action="restore the previous name (for a group_by(), also the name of its agent), or "
+            "read the topic with an agent. See app/docs/deploying-changes.md",
         )
 
 
@@ -478,8 +479,9 @@ def standing_still(runtime: Parts, impossible: Mapping[str, NameRefused]) -> fro
             topic=name,
             error=str(error),
             unread=sorted(topics),
-            meaning="the agents that need it stand still, with all others of their topics",
-            action="give it another name, and start again",
+            meaning="the agents that need this topic are stalled, as are all other agents that "
+            "read their input topics",
+            action="give the topic a different name, and start again",
         )
         unread |= topics
     return unread

@@ -36,7 +36,10 @@ class Witnesses:
         """Return the witness for the next proven read."""
         witness = self._in_positions()
         if witness is None:
-            raise Unreachable("This process is no member of the group now, and proves nothing.")
+            raise Unreachable(
+                "This worker is currently not a member of the consumer group, so it cannot serve "
+                "a strong read."
+            )
         if self._is_internal_allowed is None:
             self._is_internal_allowed = await self._is_readable(INTERNAL_WITNESS.partition.topic)
         if self._is_internal_allowed:

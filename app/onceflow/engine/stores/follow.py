@@ -34,14 +34,15 @@ def follow_topic(
     """Let an agent write the changes of a topic into a table."""
     if table.followed:
         raise ConfigError(
-            f"Table {table.name} follows {', '.join(sorted(table.followed))} already. Nothing was "
-            "consumed. Name all of its topics at once: app.topic('a', 'b')."
+            f"Table {table.name} already follows {', '.join(sorted(table.followed))}. No records "
+            "were processed. To follow several topics, pass them in one call: "
+            "table.follow(app.topic('a', 'b'))."
         )
     channel: Any = table.app.topic(topic) if isinstance(topic, str) else topic
     if not isinstance(channel, TopicT):
         raise ConfigError(
-            f"Table {table.name} cannot follow {topic!r}, which is no topic. Nothing was consumed. "
-            "Give app.topic(...) or its name."
+            f"Table {table.name} cannot follow {topic!r}, which is not a topic. No records were "
+            "processed. Pass app.topic(...) or a topic name."
         )
     _check_keys(table, channel)
     table.followed = frozenset(map(str, channel.topics))
@@ -78,9 +79,9 @@ def _says_keys(channel: Any) -> bool:
 def _check_keys(table: StoredTable, channel: Any) -> None:
     if not _says_keys(channel) and table.key_type is None:
         raise ConfigError(
-            f"Table {table.name} follows {channel}, and neither says what its keys are. So they "
-            "would be bytes, and no text would find them. Nothing was consumed. Give one of them "
-            "key_type=str, or what they are."
+            f"Table {table.name} follows {channel}, but neither declares a key type. The keys "
+            "would be bytes, so lookups with a string would never match. No records were "
+            "processed. Set key_type=str, or the actual key type, on the table or the topic."
         )
 
 
@@ -105,11 +106,12 @@ def _check_places(table: StoredTable, batch: RecordBatch) -> None:
 def misplaced(table: StoredTable, key: Any, number: int) -> ConfigError:
     """Return the error for a row that a join by a foreign key would not find."""
     return ConfigError(
-        f"Table {table.name}: the key {key!r:.200} is in partition {number} of what the table "
-        "follows, and Java's producers would put it into another one. A join by a foreign key "
-        "looks there, and would find no row. Nothing of this epoch is committed. Let an agent send "
-        "the changes on to a topic of the app, and the table follow that, under another name. "
-        "(Producers of librdkafka need partitioner=murmur2_random.)"
+        f"Table {table.name}: the key {key!r:.200} is in partition {number} of the topic that the "
+        "table follows, but Kafka's Java partitioner (murmur2) assigns it to a different "
+        "partition. A foreign-key join would look there and not find the entry. The current "
+        "transaction was not committed. Forward the changes to a topic of this application with an "
+        "agent, then rename the table and have it follow that topic. (Producers based on "
+        "librdkafka need partitioner=murmur2_random.) See app/docs/joins.md."
     )
 
 
@@ -136,8 +138,8 @@ def key_of(table: StoredTable, key: bytes | None, codecs: Codecs) -> Any:
     """Decode the key of a change."""
     if key is None:
         raise DeserializationError(
-            f"A record that table {table.name} follows has no key, so that it changes none. Send "
-            "changes with the key whose value they are."
+            f"A record in the topic that table {table.name} follows has no key, so it cannot "
+            "update the table. Send each change with the key of the entry that it updates."
         )
     return codecs.decode_key(key)
 
@@ -146,25 +148,27 @@ def let_wait(agent: Any, sources: Iterable[Any], waits: TableWaits) -> None:
     """Let the records of an agent wait for the tables that it names as ``after=``."""
     if not isinstance(agent.wait_s, int | float) or not agent.wait_s >= 0:
         raise ConfigError(
-            f"Agent {agent.name}: wait={agent.wait_s!r} is no time. Nothing was consumed. Give "
-            "seconds or a timedelta, or float('inf') to wait as long as it takes."
+            f"Agent {agent.name}: wait={agent.wait_s!r} is not a valid duration. No records were "
+            "processed. Pass seconds or a timedelta, or float('inf') to wait indefinitely."
         )
     connections = connections_of(agent, sources)
     followers: dict[str, frozenset[str]] = {}
     for table in agent.after:
         if not isinstance(table, FaustTable) or table.is_global or not cast("Any", table).followed:
             raise ConfigError(
-                f"Agent {agent.name}: after= takes tables that follow a topic, and {table!r} is "
-                "none, or a GlobalTable, of which other workers have a part. Nothing was consumed. "
-                "Use app.Table(...).follow(topic)."
+                f"Agent {agent.name}: after= accepts only tables that follow a topic, but got "
+                f"{table!r}. A GlobalTable is not accepted either, because other workers own some "
+                "of its partitions. No records were processed. Use app.Table(...).follow(topic). "
+                "See app/docs/joins.md."
             )
         followed = cast("StoredTable", table).followed
         fed = followed.intersection(connections.sends)
         if fed:
             raise ConfigError(
-                f"Agent {agent.name} waits for the table {table.name}, and sends to "
-                f"{', '.join(sorted(fed))}, which that table follows: it would wait for itself. "
-                "Nothing was consumed. Leave it out of after=, or send from another agent."
+                f"Agent {agent.name} waits for the table {table.name} and also sends to "
+                f"{', '.join(sorted(fed))}, which that table follows, so the agent would wait for "
+                "itself. No records were processed. Remove the table from after=, or send from "
+                "another agent."
             )
         for topic in followed:
             followers[topic] = followers.get(topic, frozenset()) | {

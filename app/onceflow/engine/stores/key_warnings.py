@@ -66,22 +66,23 @@ class SplitKeys:
             table=self._table,
             key=key.decode(errors="backslashreplace"),
             partitions=[first, second],
-            meaning="records of several partitions write this key, and each partition has a value "
-            "of its own: a total over all records is in none of them",
-            action="let one partition have all records of a key: repartition the stream with "
-            "group_by() on the table's key, or give the source topic one partition. Give the "
-            "table a new name then: what the partitions have is not added up",
+            meaning="records from several partitions write this key, and each partition keeps its "
+            "own value, so no partition has the total over all records",
+            action="route all records for a key to one partition: repartition the stream with "
+            "group_by() on the table's key, or use a source topic with one partition. Then give "
+            "the table a new name, because the existing values are not merged. See "
+            "app/docs/repartitioning.md",
         )
 
 
 OTHER_PRODUCER: Final = (
-    "let the producer of the topic use partitioner=murmur2_random, which is not librdkafka's "
-    "default (Python, Go, C#, Node)"
+    "configure the topic's producer with partitioner=murmur2_random, which is not the default in "
+    "librdkafka (Python, Go, C#, Node)"
 )
 
 _ON_PURPOSE: Final = (
-    ". If it chooses partitions by itself, or these records are older than some of the partitions, "
-    "group_by() brings them together"
+    ". If the producer chooses partitions itself, or partitions were added after these records "
+    "were written, repartition the stream with group_by()"
 )
 
 KEYS_PLACED: Final = 64
@@ -121,8 +122,8 @@ def warn_of_placement(run: Run, count: int) -> None:
             key=key,
             partition=run.number,
             belongs_to=belongs_to,
-            meaning="joins, tables that follow a topic and what onceflow sends have this key in "
-            "the other partition, and do not find each other",
+            meaning="joins, tables that follow a topic and records sent by onceflow place this "
+            "key in the partition belongs_to, so they will not match these records",
             action=OTHER_PRODUCER + _ON_PURPOSE,
         )
 
@@ -137,8 +138,8 @@ _ROWS_COMPARED: Final = 16
 """So many rows lie where their keys put them by chance only once in 65,000 tables."""
 
 _OTHER_KEY: Final = (
-    "use app.GlobalTable, which has all rows on every worker; or bring the record to the row: "
-    "group_by() the key that is looked up"
+    "use app.GlobalTable, which replicates all entries to every worker, or repartition the stream "
+    "with group_by() on the key that is looked up"
 )
 
 
@@ -162,11 +163,11 @@ class StrayReads:
             table=part.codec.name,
             partition=part.number,
             partitions=count,
-            meaning="an agent that goes through a table gets the rows of its record's partition; "
-            "a ranking, a total or a length lacks those of the others",
-            action="nothing if each partition is to count for itself. For all rows use "
-            "app.GlobalTable, a table with one partition, or a timer or view, which read all "
-            "partitions of the worker",
+            meaning="an agent that iterates over a table sees only the entries in the partition "
+            "of its current record, so a ranking, total or length omits the other partitions",
+            action="none if you want a result per partition. To see all entries, use "
+            "app.GlobalTable or a table with one partition. An @app.timer or a web view sees all "
+            "partitions that the worker owns",
         )
 
     def look(
@@ -235,7 +236,8 @@ class StrayReads:
             key=key.decode(errors="backslashreplace"),
             partition=part.number,
             row_in_partition=found,
-            meaning="an agent sees the rows of its record's partition, so this one was not found",
+            meaning="an agent sees only the entries in the partition of its current record, so "
+            "the lookup did not find this key",
             action=OTHER_PRODUCER if is_chosen else _OTHER_KEY,
         )
 
@@ -274,10 +276,10 @@ def warn_of_changed_keys(part: TablePartition, rows: SealedRows, bounds_bytes: i
         table=table,
         stored=before.decode(errors="backslashreplace"),
         written=now.decode(errors="backslashreplace"),
-        meaning="the table has keys of another type than this program, which does not find their "
-        "values and begins with new ones",
-        action="give the topic the key_type that it had, or convert the key before you use it, as "
-        "by totals[key.encode()]; or give the table a new name if it is to begin anew",
+        meaning="the stored keys have a different type than the keys that the application now "
+        "writes, so existing values are not found and new entries are created",
+        action="restore the topic's previous key_type, or convert the key before using it, as in "
+        "totals[key.encode()]. To start with an empty table, give it a new name",
     )
     return True
 

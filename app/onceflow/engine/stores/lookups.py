@@ -128,9 +128,10 @@ class Lookups:
         source = cast("Any", self)
         if current_record() is not None:
             raise OutsideRecord(
-                f"{source.name}.lookup() was called for a record. Its answer comes from outside of "
-                "the epoch, so a replay of the record would get another one. Nothing of this epoch "
-                f"is committed. Use {source.name}[key], or a GlobalTable."
+                f"{source.name}.lookup() was called while processing a record. Interactive queries "
+                "read outside the transaction, so reprocessing the record could give a different "
+                f"result. The current transaction was not committed. Use {source.name}[key], or a "
+                "GlobalTable."
             )
         wanted = Wanted(key, read, window, at, after, wait)
         return await context_of(source.app).look_up(self, wanted)

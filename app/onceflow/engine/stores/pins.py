@@ -45,28 +45,29 @@ class Pins:
 
         ``grown`` are the topics whose partitions were added together with those of the state.
         """
-        consumed = "Nothing was consumed." if self._pinned is None else _CONSUMED
+        consumed = "No records were processed." if self._pinned is None else _CONSUMED
         pinned = self._pinned or _read(self._path)
         before = dict(pinned.topics), pinned.cluster_id
         # Some managed services have no cluster id; there the topic ids suffice.
         if cluster_id and pinned.cluster_id and pinned.cluster_id != cluster_id:
             raise DataAtRisk(
-                f"The state in {self._path.parent} was made on the Kafka cluster "
-                f"{pinned.cluster_id}, and this one is {cluster_id}: its offsets and topics are "
-                f"others. {consumed} Correct the broker address; or, if the move is meant, start "
-                "with an empty data directory and check the group's offsets on the new cluster "
-                "first."
+                f"The local state in {self._path.parent} was built on the Kafka cluster "
+                f"{pinned.cluster_id}, but the worker is connected to the cluster {cluster_id}, "
+                f"which has different topics and offsets. {consumed} Fix the broker address. If "
+                "you are migrating on purpose, verify the group's offsets on the new cluster, then "
+                "start with an empty data directory. See app/docs/troubleshooting.md."
             )
         for name, description in sorted(topics.items()):
             seen = (description.topic_id, description.partition_count)
             known = pinned.topics.setdefault(name, seen)
             if known[0] != seen[0]:
                 raise DataAtRisk(
-                    f"The topic {name} was deleted and made again since this application first "
-                    f"read it (topic id {known[0]}, now {seen[0]}): committed offsets and state of "
-                    f"{self._app} belong to the old one, so records would be lost or counted "
-                    f"wrongly. {consumed} Let the application begin anew with 'onceflow reset "
-                    f"MODULE:APP --execute', then remove {self._path} on every other machine."
+                    f"The topic {name} was deleted and recreated since this application first read "
+                    f"it (topic id {known[0]}, now {seen[0]}). The committed offsets and state of "
+                    f"{self._app} refer to the old topic, so records would be lost or counted "
+                    f"incorrectly. {consumed} Reset the application with 'onceflow reset "
+                    f"MODULE:APP --execute', then remove {self._path} on every other machine. See "
+                    "app/docs/troubleshooting.md."
                 )
             at = (grown or {}).get(name)
             if at is not None and (at.topic_id, at.count) == seen and seen[1] % known[1] == 0:
@@ -82,16 +83,17 @@ class Pins:
         wanted = -(-count // before) * before
         return (
             f"The topic {name} had {before} partitions when this application first read it, and "
-            f"has {count} now: keys have moved to other partitions than their state. {consumed} "
-            f"Let the state follow: 'onceflow rescale MODULE:APP {name}={wanted} --execute', as "
-            "if it had added them. Where no state or order goes by keys, accept the change: remove "
-            f"{self._path}."
+            f"has {count} now, so keys no longer map to the partitions that hold their state. "
+            f"{consumed} Redistribute the state with 'onceflow rescale MODULE:APP {name}={wanted} "
+            "--execute', which also works after partitions were added. If neither state nor "
+            f"ordering depends on keys, remove {self._path} instead to accept the change. See "
+            "app/docs/rescaling.md."
         )
 
 
 _CONSUMED = (
-    f"This worker ends; what it read of the topic since, for up to {TOPICS_LOOK_S:.0f} s, may be "
-    "committed."
+    f"This worker is stopping; records that it read in up to {TOPICS_LOOK_S:.0f} s after the "
+    "change may have been committed."
 )
 
 
@@ -107,9 +109,9 @@ def _read(path: Path) -> _Pinned:
     content = orjson.loads(path.read_bytes())
     if content.get("format") != _FORMAT:
         raise DataAtRisk(
-            f"{path} was written by another version of onceflow (format {content.get('format')}, "
-            f"this one reads {_FORMAT}). Nothing was consumed. Run the version that wrote it, or "
-            "remove the file after checking that the topics are the same."
+            f"{path} was written by another version of onceflow (format {content.get('format')}; "
+            f"this version reads format {_FORMAT}). No records were processed. Run the version "
+            "that wrote the file, or verify that the topics have not changed and remove it."
         )
     topics = {name: (topic_id, count) for name, (topic_id, count) in content["topics"].items()}
     return _Pinned(content["cluster_id"], topics)

@@ -73,7 +73,8 @@ class Replica:
                 table=self.spec.name,
                 partition=number,
                 reason=str(reason),
-                meaning="the table is restored from its changelog",
+                meaning="the local replica is discarded, and the table is restored from its "
+                "changelog",
             )
 
     def position(self, number: int) -> int:
@@ -133,7 +134,10 @@ class Replica:
         nothing is written: the reader will bring the same records.
         """
         position = change.position
-        invariant(position is not None, "INV-STATE-2: an epoch's changes have a position")
+        invariant(
+            position is not None,
+            "INV-STATE-2: the changes of an epoch must have a changelog offset",
+        )
         if before <= self.position(number) <= (position or 0):
             self.store.replay(str(number), change, now_ms=now_ms)
             self.forget_reads()

@@ -87,7 +87,7 @@ class Sealed:
         unplaced = sorted(self.changes.keys() - self.positions.keys())
         invariant(
             not unplaced,
-            "INV-STATE-1: an epoch is applied only with the changelog positions of its commit",
+            "INV-STATE-1: an epoch may be applied only with the changelog offsets of its commit",
             unplaced=unplaced,
         )
         self.changes = {
@@ -188,9 +188,9 @@ async def produce_all(
 
 def _no_room(records: int, topic: str) -> TransactionAborted:
     return TransactionAborted(
-        f"{records} records for {topic} found no room in the producer's queue within "
-        f"{_ROUNDS * _ROUND_S:.0f} s: the brokers do not take them. The epoch is aborted and "
-        "replayed; nothing is lost."
+        f"{records} records for {topic} could not be added to the producer's queue within "
+        f"{_ROUNDS * _ROUND_S:.0f} s, because the brokers are not accepting records. The "
+        "transaction is aborted and its input is reprocessed; no data is lost."
     )
 
 

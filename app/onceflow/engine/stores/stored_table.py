@@ -202,8 +202,8 @@ def given_ms(table: str, **given: Any) -> int:
         return round(want_seconds(value) * 1000)
     except (TypeError, ValueError, OverflowError) as error:
         raise ConfigError(
-            f"Table {table}: {name}={value!r} is no time. Nothing was consumed. Give seconds "
-            "or a timedelta."
+            f"Table {table}: {name}={value!r} is not a valid duration. No records were processed. "
+            "Pass seconds or a timedelta."
         ) from error
 
 
@@ -211,8 +211,8 @@ def check_merge(table: str, merge: Any) -> None:
     """Refuse a ``merge=`` that cannot merge values."""
     if not callable(merge):
         raise ConfigError(
-            f"Table {table}: merge={merge!r} is no function. Nothing was consumed. Give one "
-            "that makes one value of two, such as operator.add."
+            f"Table {table}: merge={merge!r} is not a function. No records were processed. Pass a "
+            "function that combines two values into one, such as operator.add."
         )
 
 
@@ -222,8 +222,8 @@ def late_topic(app: AppT, late: Any, table: str) -> str:
         return (app.topic(late) if isinstance(late, str) else late).get_topic_name()
     except (AttributeError, NotImplementedError, ValueError) as error:
         raise ConfigError(
-            f"Table {table}: late={late!r} is not one topic. Nothing was consumed. Give "
-            "app.topic(...) with one name, or the name."
+            f"Table {table}: late={late!r} is not a single topic. No records were processed. Pass "
+            "a topic name, or app.topic(...) with one name."
         ) from error
 
 
@@ -231,12 +231,12 @@ def check_joined(context: Context, name: str, topic: str) -> None:
     """Refuse a topic that a worker begins to read after the others of its tasks."""
     if topic in context.joined_topics:
         raise ConfigError(
-            f"{name} is written for records of {topic}, and its windows close for good. That topic "
-            "is read by a stream that began when the worker was reading others already, as one in "
-            "@app.task does, or the group_by() of an agent that loads something before it. So at "
-            "each start its older records would be late. Nothing of this epoch is committed. Read "
-            "the topic with an agent that loads before the worker starts or at its first record, "
-            "or use expires= in place of grace=."
+            f"{name} has a grace period and is written for records of {topic}, but the worker "
+            "subscribed to that topic after it had started reading others. This happens with a "
+            "stream in @app.task, or with a group_by() in an agent that loads data first. After "
+            "each start, the topic's older records would be treated as late. The current "
+            "transaction was not committed. Read the topic with an agent that loads its data "
+            "before the worker starts or on its first record, or use expires= instead of grace=."
         )
 
 
@@ -319,15 +319,17 @@ class StoredTable(TableMapping):
         name = options.get("name")
         if options.get("use_partitioner"):
             raise ConfigError(
-                f"Table {name}: use_partitioner=True writes to partitions that another worker may "
-                "own, whose state this worker cannot keep exactly once. Nothing was consumed. "
-                "Repartition the stream with group_by() on the table's key instead."
+                f"Table {name}: use_partitioner=True is not supported, because it writes to "
+                "partitions that another worker may own, which breaks exactly-once processing. No "
+                "records were processed. Repartition the stream with group_by() on the table's key "
+                "instead. See app/docs/repartitioning.md."
             )
         if options.get("on_changelog_event") is not None:
             raise ConfigError(
-                f"Table {name}: on_changelog_event is called per record by Faust's own recovery, "
-                "which is replaced by a bulk restore. Nothing was consumed. Use on_recover, or "
-                "read the changelog topic with an application of its own."
+                f"Table {name}: on_changelog_event is not supported, because onceflow restores "
+                "state in bulk rather than record by record. No records were processed. Use "
+                "on_recover, or read the changelog topic with a separate application. See "
+                "app/docs/faust.md."
             )
         super().__init__(app, **options)
         self.parts = {}
@@ -351,27 +353,28 @@ class StoredTable(TableMapping):
         callback = self.callback_function
         if self.rows is None and (isgeneratorfunction(callback) or isasyncgenfunction(callback)):
             raise ConfigError(
-                f"Table {self.name}: {self.callback} yields rows, and nothing takes them. Nothing "
-                "was consumed. Say where they go with sink=, or let it send them."
+                f"Table {self.name}: {self.callback} yields values, but the table has no sink. No "
+                "records were processed. Set sink=, or send the values from the callback."
             )
         described = self if self.schema is None else self.schema
         serializers = described.key_serializer, described.value_serializer, self.value_serializer
         if any(map(naming_codec, serializers)):
             raise ConfigError(
-                f"Table {self.name}: its schema= or the class of its values asks for a serializer "
-                "of the schema registry. Tables have none, so that a new schema moves no key. "
-                "Nothing was consumed. Give the serializer to topics alone."
+                f"Table {self.name}: its schema= or its value class specifies a Schema Registry "
+                "serializer. Tables do not support these serializers, because a new schema must "
+                "not change the stored keys. No records were processed. Set the serializer on "
+                "topics only. See app/docs/schema-registry.md."
             )
         if self.followed and self.layout is not KeyLayout.PLAIN:
             raise ConfigError(
-                f"Table {self.name} follows {', '.join(sorted(self.followed))}, and has windows or "
-                "sets, of which a topic of changes says nothing. Nothing was consumed. Follow it "
-                "with a table without them, or write this one in an agent."
+                f"Table {self.name} follows {', '.join(sorted(self.followed))}, but a windowed "
+                "table or set table cannot be materialized from a topic. No records were "
+                "processed. Follow the topic with a plain table, or write this table from an agent."
             )
         if self.late is not None and not self.follows_clock:
             raise ConfigError(
-                f"Table {self.name}: late= is for windows that close for good, and it has none. "
-                "Nothing was consumed. Give it windows with grace=, or leave late= out."
+                f"Table {self.name}: late= requires windows with a grace period, and this table "
+                "has none. No records were processed. Add windows with grace=, or remove late=."
             )
 
     def reset_state(self) -> None:
@@ -419,9 +422,9 @@ class StoredTable(TableMapping):
             return PlainCodec(self)
         if not is_json(self.key_serializer):
             raise ConfigError(
-                f"Table {self.name}: windowed keys are JSON in Faust's changelog, and the key "
-                f"serializer is {self.key_serializer!r}. Nothing was consumed. Use a key type "
-                "that is encoded as JSON, such as str."
+                f"Table {self.name}: windowed keys are stored as JSON in Faust's changelog format, "
+                f"but the key serializer is {self.key_serializer!r}. No records were processed. "
+                "Use a key type that is encoded as JSON, such as str."
             )
         return self.kind.codec(PlainCodec(self))
 
@@ -467,16 +470,18 @@ class StoredTable(TableMapping):
             if record is not None and self.tested is not None:
                 return self.tested
             raise OutsideRecord(
-                f"Table {self.name} was written outside of a record. A write belongs to the epoch "
-                "of a record, so nothing was written. Send a record to a topic from here "
-                "(timer, task or web view) and write the table in the agent that reads it."
+                f"Table {self.name} was written outside of a record's processing. A write must be "
+                "committed together with an input record, so nothing was written. From an "
+                "@app.timer, @app.task or web view, send a record to a topic, and write the table "
+                "in the agent that reads that topic."
             )
         batch, gate = record.batch, self.gate
         if batch.stamp is not gate.stamp and record.app is not self.app:
             raise OutsideRecord(
-                f"Table {self.name} is one of {self.app.conf.id}, and was written for a record "
-                f"of {record.app.conf.id}, whose epochs do not have it. Nothing was written. "
-                "Send a record to a topic of the table's app, and write it in an agent there."
+                f"Table {self.name} belongs to the application {self.app.conf.id}, but was written "
+                f"while processing a record of {record.app.conf.id}, whose transactions do not "
+                "include it. Nothing was written. Send a record to a topic of the table's "
+                "application, and write the table in an agent there."
             )
         if batch.partition.topic not in self._verified and batch.stamp is gate.stamp:
             self._verify(record)
@@ -496,10 +501,11 @@ class StoredTable(TableMapping):
             raise TopologyError(
                 f"The source topic {topic!r} for table {self.name!r} has {source_count} "
                 f"partitions, but the changelog topic {self.changelog_topic_name!r} has "
-                f"{self.partition_count}: a key's state would be on another worker than its "
-                "records. Nothing of this epoch is committed. Repartition the stream with "
-                f"group_by(..., partitions={self.partition_count}), or, to begin with an empty "
-                f"table, give it another name and partitions={source_count}."
+                f"{self.partition_count}, so a key's state and its records would be on different "
+                "workers. The current transaction was not committed. Repartition the stream with "
+                f"group_by(..., partitions={self.partition_count}), or start with an empty table "
+                f"by giving it a new name and partitions={source_count}. See "
+                "app/docs/repartitioning.md."
             )
         if topic not in context.placed:
             context.placed.add(topic)
@@ -511,9 +517,10 @@ class StoredTable(TableMapping):
             self._verified.add(topic)
         elif not record.channel.is_read or record.channel.cursor.owner != self.follower:
             raise ConfigError(
-                f"Table {self.name} follows {', '.join(sorted(self.followed))}, and was written "
-                f"for a record of {topic} by somebody else. Nothing of this epoch is committed. "
-                "Send the change to the topic that it follows, or keep it in another table."
+                f"Table {self.name} follows {', '.join(sorted(self.followed))} and is read-only "
+                f"for other code, but it was written while processing a record of {topic}. The "
+                "current transaction was not committed. Send the change to the topic that the "
+                "table follows, or store it in another table."
             )
 
     def part_for_read(self) -> TablePartition | None:
@@ -589,9 +596,10 @@ class StoredTable(TableMapping):
         part = self.kind.part(self.codec(), number, store)
         if has_other_kind(part, self.layout):
             raise ConfigError(
-                f"Table {self.name} has stored rows of another kind: a plain table, windows, "
-                "sessions, timers and a history cannot take each other's place. Nothing was "
-                "consumed. Give it a new name, or bring the former program back."
+                f"Table {self.name} has incompatible stored state, written by a different kind of "
+                "table: plain, windowed, session and versioned tables and timers are not "
+                "interchangeable. No records were processed. Give the table a new name, or deploy "
+                "the previous code again. See app/docs/deploying-changes.md."
             )
         self.parts[number] = part
         self._unseen.add(number)

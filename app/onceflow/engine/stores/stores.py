@@ -117,12 +117,12 @@ class Stores:
                     self._clients.config.bootstrap_servers, topic, "cleanup.policy=compact"
                 )
                 raise DataAtRisk(
-                    f"Kafka has deleted rows of table {table} from its changelog {topic}, by age "
-                    "or size, and the data directory here does not have them: their values would "
-                    "begin anew. Nothing was consumed. If another data directory of the "
-                    "application has the rows, start the worker there. Else keep what is left: "
-                    f"{command} -- and count again from the topics: onceflow reset MODULE:APP "
-                    "--to earliest --execute"
+                    f"Kafka's retention (by age or size) has deleted entries of table {table} from "
+                    f"its changelog {topic}, and this data directory does not have them, so their "
+                    "values would be lost. No records were processed. If another data directory of "
+                    "the application has the entries, start the worker there. Otherwise, stop "
+                    f"further deletion with '{command}', then reprocess the input with 'onceflow "
+                    "reset MODULE:APP --to earliest --execute'. See app/docs/troubleshooting.md."
                 )
 
     def open(self, name: str, identity: StoreIdentity, tables: list[str]) -> TaskStore:
@@ -151,8 +151,8 @@ class Stores:
                 LogEvent.OPEN_FILES_FEW,
                 allowed=allowed,
                 needed=needed,
-                advice=f"Large tables will be slow. Set ulimit -n {needed}, or LimitNOFILE= of the "
-                "service.",
+                advice="Large tables will be slow. Raise the limit on open files with ulimit -n "
+                f"{needed}, or with LimitNOFILE= in the systemd unit.",
             )
         return files_per_store(allowed, self._stores_max)
 
@@ -174,8 +174,8 @@ class Stores:
                     LogEvent.STATE_MEMORY_LOW,
                     index_bytes=index_bytes,
                     state_memory_bytes=self._budget.total_bytes,
-                    meaning="indexes and filters of the tables fill over half of the cache; once "
-                    "they no longer fit, each look-up takes ten times as long",
+                    meaning="RocksDB indexes and filters use more than half of the cache; once "
+                    "they no longer fit, each lookup takes ten times as long",
                     action=f"set state_memory_bytes={math.ceil(4 * index_bytes / 2**20)}MiB, or "
                     "start more workers",
                 )
@@ -219,8 +219,8 @@ def check_changelogs(
                 topic=topic,
                 cleanup_policy=",".join(sorted(policies)),
                 retention_ms=config.get("retention.ms"),
-                meaning="rows that nobody wrote for so long are deleted from the changelog while "
-                "the table still has them; the next restore would lose them",
+                meaning="retention deletes entries that were not updated recently from the "
+                "changelog, although the table still has them; the next restore would lose them",
                 action=_command(bootstrap, topic, "cleanup.policy=compact"),
             )
     return min(retentions_ms, default=DELETE_RETENTION_MS)
@@ -232,10 +232,10 @@ def _check_operations(
     keep = _command(bootstrap, topic, "cleanup.policy=delete,retention.ms=-1,retention.bytes=-1")
     if "compact" in policies:
         raise TopologyError(
-            f"The changelog {topic} of the set table {table} is compacted, but it is a log of "
-            "operations of which each one counts: compaction has removed members already, or will. "
-            f"No worker goes on with it. Change it with: {keep} -- and rebuild the sets from their "
-            "input if it was compacted for long."
+            f"The changelog {topic} of the set table {table} is compacted, but a set table needs "
+            "every operation in its changelog. Compaction has removed set members or will do so, "
+            f"and workers will not run with this setting. Change it with '{keep}'. If the topic "
+            "has been compacted for a long time, also rebuild the sets from their input."
         )
     if cuts_off(config):
         log.warning(
@@ -244,8 +244,8 @@ def _check_operations(
             topic=topic,
             retention_ms=config.get("retention.ms"),
             retention_bytes=config.get("retention.bytes"),
-            meaning="operations older than that are deleted, and the members they added would be "
-            "missing after the next restore",
+            meaning="retention deletes old operations from the changelog, so the set members that "
+            "they added would be missing after the next restore",
             action=keep,
         )
 

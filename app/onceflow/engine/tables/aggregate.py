@@ -173,8 +173,9 @@ class WindowedAggregate(Lookups):
         self.spec = _spec(name, windows, key, value, aggregates)
         if self.spec.grace_ms is None and (windows.late is not None or Emit.FINAL in self.outputs):
             raise ConfigError(
-                f"Aggregate {name}: late= and final results are for windows that close for good. "
-                "Nothing was consumed. Say how late records may be with grace=, or leave them out."
+                f"Aggregate {name}: late= and final results require a grace period. No records "
+                "were processed. Set grace= to the time that a window stays open for out-of-order "
+                "records, or remove these options. See app/docs/event-time.md."
             )
         self.fed_by, self.followed = None, frozenset[str]()
         self.late = None if windows.late is None else late_topic(app, windows.late, name)
@@ -222,19 +223,19 @@ class WindowedAggregate(Lookups):
         record = current_record()
         if record is None:
             raise OutsideRecord(
-                f"Aggregate {self.name} was updated outside of a batch. An update belongs to the "
-                "epoch of its records, so nothing was counted. Call update(batch) inside the "
-                "agent's loop over stream.batches()."
+                f"Aggregate {self.name} was updated outside of a batch. An update must be "
+                "committed together with its input records, so nothing was counted. Call "
+                "update(batch) inside the agent's loop over stream.batches()."
             )
         was_untouched = record.is_untouched
         admit_effect(gate_of(self.app), record, AGGREGATE_UPDATE, self.name)
         topic_count = context_of(self.app).partition_counts[batch.topic]
         if topic_count != self.partition_count:
             raise TopologyError(
-                f"Aggregate {self.name} has {self.partition_count} partitions, and the topic "
-                f"{batch.topic} has {topic_count}: a key's state would be on another worker than "
-                "its records. Nothing was counted. Give the aggregate another name, under which it "
-                "begins empty, and the topic's partition count (partitions=n)."
+                f"Aggregate {self.name} has {self.partition_count} partitions, but the topic "
+                f"{batch.topic} has {topic_count}, so a key's state and its records would be on "
+                "different workers. Nothing was counted. Give the aggregate the topic's partition "
+                "count (partitions=n) and a new name; it then starts empty."
             )
         if self.follows_clock:
             check_joined(context_of(self.app), self.name, batch.topic)
@@ -311,19 +312,20 @@ class WindowedAggregate(Lookups):
         others = [key for key, note in notes.items() if note != self._notes[key]]
         is_session = row.startswith(ALARM)
         if not is_own:
-            why = "they are those of a table"
+            why = "it belongs to a table"
         elif is_session != (self.spec.gap_ms is not None):
-            why = "sessions and windows of a fixed length cannot take each other's place"
+            why = "session windows and fixed-size windows are not interchangeable"
         elif is_session and row not in {ALARM, alarm_of(self.spec.numbers)}:
-            why = f"the numbers of a {row.decode()} would be taken for others"
+            why = f"the values of a stored {row.decode()} would be read as different fields"
         elif others and not is_session:
             stored, needed = notes[others[0]].decode(), self._notes[others[0]].decode()
-            why = f"they have {stored}, and this program needs {needed}"
+            why = f"it has {stored}, but this version of the application needs {needed}"
         else:
             return
         raise ConfigError(
-            f"Aggregate {self.name} has stored rows of another kind: {why}. Nothing was consumed. "
-            "Give it a new name, or bring the former program back."
+            f"Aggregate {self.name} has incompatible stored state: {why}. No records were "
+            "processed. Give the aggregate a new name, or deploy the previous code again. See "
+            "app/docs/deploying-changes.md."
         )
 
     def close_part(self, number: int) -> None:
@@ -434,12 +436,13 @@ def _outputs(name: str, given: Any) -> dict[Emit, Output]:
         outputs = {Emit(each.emit): each for each in found}
     except ValueError as error:
         raise ConfigError(
-            f"Aggregate {name}: {error}. Nothing was consumed. emit= is 'changes' or 'final'."
+            f"Aggregate {name}: {error}. No records were processed. Set emit= to 'changes' or "
+            "'final'."
         ) from error
     if len(outputs) < len(found):
         raise ConfigError(
-            f"Aggregate {name}: two outputs receive the same. Nothing was consumed. Give at most "
-            "one for changes and one with emit='final'."
+            f"Aggregate {name} has two outputs with the same emit= mode. No records were "
+            "processed. Specify at most one output with emit='changes' and one with emit='final'."
         )
     return outputs
 

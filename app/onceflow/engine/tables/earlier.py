@@ -151,7 +151,8 @@ async def _write(table: Any, partition: Partition, pieces: Iterable[Piece]) -> N
             table=table.name,
             partition=f"{partition.topic}-{partition.number}",
             records=unreadable,
-            meaning="the table lacks earlier records that cannot be read",
+            meaning="these earlier records could not be deserialized, so they are missing from "
+            "the table",
         )
 
 

@@ -133,8 +133,9 @@ class GlobalReads(Table):
             table=self.name,
             key=repr(key),
             partition=part.number,
-            meaning="the key is in another partition too, so that workers may see different "
-            "values; send all records that write one key with the same record key",
+            meaning="the key also exists in another partition of the global table, so workers may "
+            "see different values; use the same record key for all records that write one table "
+            "key",
         )
 
 

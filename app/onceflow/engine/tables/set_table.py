@@ -304,9 +304,9 @@ class _SetTable(Table):
     def __init__(self, app: AppT, **options: Any) -> None:
         if options.get("on_window_close") is not None:
             raise ConfigError(
-                f"Set table {options.get('name')}: on_window_close is not called for sets, whose "
-                "members expire one by one. Nothing was consumed. Use a Table of lists, or leave "
-                "on_window_close out."
+                f"Set table {options.get('name')}: on_window_close is not supported, because the "
+                "members of a set expire individually. No records were processed. Use a Table with "
+                "list values, or remove on_window_close."
             )
         super().__init__(app, **options)
         # Faust binds both to the current event loop, but another one will run them.
@@ -314,9 +314,9 @@ class _SetTable(Table):
         cast("Any", self).manager.loop = None
         if not is_json(self.key_serializer) or not is_json(self.value_serializer):
             raise ConfigError(
-                f"Set table {self.name}: the changelog's keys [operation, key] and its members are "
-                "JSON, and the serializers here are others. Nothing was consumed. Use key and "
-                "value types that are encoded as JSON."
+                f"Set table {self.name} requires JSON serializers, because its changelog stores "
+                "keys and members as JSON. No records were processed. Use key and value types that "
+                "are encoded as JSON."
             )
 
     def _new_changelog_topic(self, **options: Any) -> TopicT:
@@ -389,8 +389,8 @@ class _SetTable(Table):
 
     def _refuse(self, operation: str) -> NoReturn:
         raise NotImplementedError(
-            f"Set table {self.name}: {operation} is not possible, as in Faust. Nothing was "
-            "written. Change the set itself: table[key].add(member), .discard(member), .clear()."
+            f"Set table {self.name}: {operation} is not supported (nor is it in Faust). Nothing "
+            "was written. Modify the set with table[key].add(member), .discard(member) or .clear()."
         )
 
     def clear(self) -> None:

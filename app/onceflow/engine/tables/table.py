@@ -67,8 +67,8 @@ class Table(Lookups, StoredTable):
         """
         if not isinstance(window, HoppingWindow):
             raise ConfigError(
-                f"Table {self.name}: {type(window).__name__} cannot be used. Nothing was consumed. "
-                "Use tumbling(), hopping() or sliding()."
+                f"Table {self.name}: the window type {type(window).__name__} is not supported. No "
+                "records were processed. Use tumbling(), hopping() or sliding()."
             )
         self._take(window)
         self._changelog_topic = None
@@ -175,8 +175,9 @@ class Table(Lookups, StoredTable):
         if grace is None:
             if self.late is not None:
                 raise ConfigError(
-                    f"Table {self.name}: late= is for windows that close for good. Nothing was "
-                    "consumed. Say how late records may be with grace=, or leave late= out."
+                    f"Table {self.name}: late= requires a grace period. No records were processed. "
+                    "Set grace= to the time that a window stays open for out-of-order records, or "
+                    "remove late=. See app/docs/event-time.md."
                 )
             return self.using_window(window, key_index=key_index)
         self.using_window(window)
@@ -269,7 +270,8 @@ class Table(Lookups, StoredTable):
             ConfigError: Always.
         """
         raise ConfigError(
-            f"Table {self.name}: combine, &, left_join, inner_join and outer_join do nothing in "
-            "Faust, and are not here either. Nothing was consumed. Use orders.join(customers, "
-            "by='customer_id', how='left') with two tables."
+            f"Table {self.name}: combine, &, left_join, inner_join and outer_join are not "
+            "supported (they have no effect in Faust either). No records were processed. To join "
+            "two tables, use orders.join(customers, by='customer_id', how='left'). See "
+            "app/docs/joins.md."
         )

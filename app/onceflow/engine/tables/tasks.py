@@ -224,7 +224,8 @@ class Tasks:
                 task=task_name(task),
                 table=name,
                 reason=str(reason),
-                meaning="the table is restored from its changelog",
+                meaning="the local state is discarded, and the table is restored from its "
+                "changelog",
             )
 
     async def _replay(self, restoring: dict[Partition, _Restoring]) -> None:
@@ -313,7 +314,8 @@ class Tasks:
         INV-STATE-1: call it only after Kafka committed the epoch.
         """
         invariant(
-            sealed.is_committed, "INV-STATE-1: only an epoch that Kafka has committed is applied"
+            sealed.is_committed,
+            "INV-STATE-1: only an epoch that Kafka has committed may be applied to a state store",
         )
         numbers, now_ms = {partition.number for partition in held}, wall_ms()
         counts = {source.name: source.partition_count for source in self._context.sources()}

@@ -46,7 +46,7 @@ class TimerPartition(TimedPartition):
     __slots__ = ("reach_ms",)
 
     alarm = b"timer"
-    written_by = "Timers are changed with set() and cancel()."
+    written_by = "Use set() and cancel() to change timers."
 
     def __init__(self, reach_ms: int, codec: TimedCodec, number: int, store: Any) -> None:
         super().__init__(codec, number, store)
@@ -91,20 +91,20 @@ class Timers(Table):
         super().__init__(app, **options)
         if not self.closes_windows():
             raise ConfigError(
-                f"Timers {self.name}: on_due=None is no function. Nothing was consumed. Give what "
-                "is to be called with the key and its value."
+                f"Timers {self.name}: on_due must be a function, not None. No records were "
+                "processed. Pass a callback that takes the timer's key and value."
             )
         self._ahead_ms, self._grace_ms = ahead_ms, given_ms(self.name, grace=grace)
         by_clock = _CLOCKS.get(str(clock))
         if by_clock is None:
             raise ConfigError(
-                f"Timers {self.name}: clock={clock!r} is none. Nothing was consumed. Use 'event' "
-                "or 'wall'."
+                f"Timers {self.name}: clock={clock!r} is not a valid clock. No records were "
+                "processed. Use 'event' or 'wall'."
             )
         if self._grace_ms < 0:
             raise ConfigError(
-                f"Timers {self.name}: with grace={grace} they would fire before their time. "
-                "Nothing was consumed. Use 0, or how late records may be."
+                f"Timers {self.name}: grace={grace} is negative, so timers would fire early. No "
+                "records were processed. Use 0, or the maximum delay of out-of-order records."
             )
         part = partial(TimerPartition, ahead_ms + self._grace_ms)
         self.become(kind_of(part, clock=by_clock))
@@ -117,7 +117,8 @@ class Timers(Table):
     def using_window(self, *_: Any, **_options: Any) -> NoReturn:
         """Refuse windows."""
         raise ConfigError(
-            f"Timers {self.name} have no windows. Nothing was consumed. Use a table for those."
+            f"Timers {self.name} cannot be windowed. No records were processed. Use a table for "
+            "windows."
         )
 
     def set(self, key: Any, at: Any, value: Any = None) -> None:
@@ -136,8 +137,8 @@ class Timers(Table):
         at_s = seconds_of(at)
         if not abs(at_s) < _TIMES_S:
             raise ValueError(
-                f"Timers {self.name}: {at!r} is no time. Nothing was set. Give seconds since 1970, "
-                "or a datetime."
+                f"Timers {self.name}: {at!r} is not a valid time. The timer was not set. Pass a "
+                "Unix timestamp in seconds, or a datetime."
             )
         part = cast("TimerPartition", self.part_for_write())
         part.keep(part.timed_cell(key), (self._span(part, round(at_s * 1000), value),))

@@ -85,8 +85,8 @@ class VersionedPartition(GracePartition):
     def cell(self, key: Any) -> NoReturn:
         """Refuse to write a row as that of any table."""
         message = (
-            f"{self.codec.name}[{key!r}]: nothing was written. Tables with a history are written "
-            "by the topic that they follow: send the change there."
+            f"{self.codec.name}[{key!r}]: nothing was written. A versioned table (history=) is "
+            "updated only from the topic that it follows. Send the change to that topic."
         )
         raise NotImplementedError(message)
 
@@ -295,8 +295,8 @@ class VersionedTable(Table):
         super().__init__(app, **options)
         if self.late is not None or self.closes_windows():
             raise ConfigError(
-                f"Table {self.name}: late= and on_window_close= are for windows, and a table with "
-                "history= has none. Nothing was consumed. Leave them out."
+                f"Table {self.name}: late= and on_window_close= apply to windowed tables and "
+                "cannot be combined with history=. No records were processed. Remove these options."
             )
         try:
             kept = self.history = History(given_ms(self.name, history=history))
@@ -314,14 +314,15 @@ class VersionedTable(Table):
     def check_declared(self) -> None:
         if not self.followed:
             raise ConfigError(
-                f"Table {self.name} has history=, and follows no topic, which would say what "
-                "changed when. Nothing was consumed. Use app.Table(..., history=...).follow(topic)."
+                f"Table {self.name} has history= but does not follow a topic. A versioned table "
+                "gets its versions from the records of a topic. No records were processed. Use "
+                "app.Table(..., history=...).follow(topic). See app/docs/joins.md."
             )
 
     def using_window(self, *_: Any, **_options: Any) -> NoReturn:
         raise ConfigError(
-            f"Table {self.name} has history=, which goes with no windows. Nothing was consumed. "
-            "Use another table for those."
+            f"Table {self.name}: history= cannot be combined with windows. No records were "
+            "processed. Use a separate table for the windows."
         )
 
     def follow(self, topic: Any) -> Self:
@@ -355,9 +356,10 @@ class VersionedTable(Table):
             return self._relative_now()
         if has_several(event):
             raise ConfigError(
-                f"Table {self.name} was asked for a value at the time of the record by an agent "
-                "that has a list or batch of records. Nothing of this epoch is committed. Say "
-                "which time is meant: table[key].at(event.timestamp), with take_events()."
+                f"Table {self.name} was read as of the current record's timestamp, but the agent "
+                "is processing a list or batch of records. The current transaction was not "
+                "committed. Specify the time: iterate with take_events() and use "
+                "table[key].at(event.timestamp)."
             )
         return event.timestamp
 
@@ -372,7 +374,8 @@ class VersionedTable(Table):
         at_s = moment if moment.__class__ is float else seconds_of(moment)
         if not abs(at_s) < _BEHIND_DATES_S:  # nor is NaN
             raise ValueError(
-                f"Table {self.name}: {moment!r} is no time. Give seconds since 1970, or a datetime."
+                f"Table {self.name}: {moment!r} is not a valid time. Pass a Unix timestamp in "
+                "seconds, or a datetime."
             )
         part = cast("VersionedPartition | None", self.part_for_read())
         at_ms = _ms_until(at_s)
@@ -391,7 +394,7 @@ class VersionedTable(Table):
     def _gone(self, key: Any, moment: Any) -> HistoryGone:
         context_of(self.app).metrics.update(catalogue.LATE_LOOKUPS, 1, self.name)
         return HistoryGone(
-            f"Table {self.name}: the value of {key!r} at {moment} is not known any more, because "
-            f"the table has kept {self.history.grace_ms / 1000} s or less. Give it a longer "
-            "history= if records may be so old."
+            f"Table {self.name}: the value of {key!r} at {moment} is no longer available, because "
+            f"the table has retained at most {self.history.grace_ms / 1000} s of history. Increase "
+            "history= if records can be this old."
         )

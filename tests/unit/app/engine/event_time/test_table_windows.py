@@ -261,7 +261,7 @@ async def test_a_part_of_a_value_is_not_looked_for_among_the_windows(app, tmp_pa
     driver = TableDriver(app, tmp_path).open()
     with driver.record(timestamp=1):
         with pytest.raises(
-            TypeError, match=r"spent is windowed.*no item 'total' .*spent\[key\]\.value"
+            TypeError, match=r"spent is windowed.*no item 'total'.*spent\[key\]\.value"
         ):
             spent["a"]["total"] += 1
         spent["a"] = {"total": 1}
