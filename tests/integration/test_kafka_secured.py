@@ -246,7 +246,7 @@ def test_a_missing_right_to_write_ends_the_worker_and_names_the_topic(place, pro
     program.send(source, [(b"a", b"1", 0, None)])
     worker = start(program, place[1], PASSWORD, IN=source, OUT=topic)
     assert worker.wait() == 2
-    assert f"the right to WRITE to the topic {topic}" in worker.log()
+    assert f"WRITE ACL is missing for: {topic}" in worker.log()
 
 
 def test_a_missing_certificate_ends_the_worker_and_names_the_setting(place, program):

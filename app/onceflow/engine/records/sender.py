@@ -239,7 +239,7 @@ class Sender(EndsWithEpoch):
         return self._not_taken(
             topic,
             f"A record for {topic} has no key, but the topic is compacted, so the broker would "
-            "reject the record on every retry. The record was not sent. Send it with a key, or "
+            "reject the record on every retry. Nothing was sent. Send it with a key, or "
             "set cleanup.policy=delete on the topic.",
         )
 
@@ -312,14 +312,14 @@ class Sender(EndsWithEpoch):
                     f"The timestamp of a record for {topic} is {ahead_ms / 1000:.0f} s in the "
                     f"future. The broker allows about {bound_ms / 1000:.0f} s (the topic's "
                     "message.timestamp.after.max.ms) and would reject the record on every retry. "
-                    "The record was not sent. Fix the timestamp or omit it.",
+                    "Nothing was sent. Fix the timestamp or omit it.",
                 )
         elif self.behind_max_ms and -ahead_ms > self.behind_max_ms.get(topic, float("inf")):
             raise self._not_taken(
                 topic,
                 f"The timestamp of a record for {topic} is {-ahead_ms / 1000:.0f} s in the past, "
                 "more than the topic's message.timestamp.before.max.ms allows, so the broker "
-                "would reject the record on every retry. The record was not sent. Increase that "
+                "would reject the record on every retry. Nothing was sent. Increase that "
                 "limit, or send the record with the current time.",
             )
         return timestamp_ms
@@ -655,12 +655,12 @@ def _header_list(topic: str, headers: Any) -> list[tuple[str, bytes | None]] | N
             raise SerializationError(
                 f"Header {name!r} of a record for {topic} cannot be encoded as UTF-8 because it "
                 f"contains an unpaired surrogate, such as half of an emoji: {error.object!r:.200}. "
-                "The record was not sent. Replace that character, or send the value as bytes."
+                "Nothing was sent. Replace that character, or send the value as bytes."
             ) from error
         if plain is not None and not isinstance(plain, bytes):
             raise SerializationError(
                 f"Header {name!r} of a record for {topic} has the type {type(value).__name__}; "
-                "header values must be bytes, str or None. The record was not sent. Encode the "
+                "header values must be bytes, str or None. Nothing was sent. Encode the "
                 "value first."
             )
         listed.append((str(name), plain))
@@ -673,7 +673,7 @@ def not_encoded(topic: str, key: Any, value: Any, error: Exception) -> OnceflowE
         return error
     refused = SerializationError(
         f"A record for {topic} cannot be encoded (key {type(key).__name__}, value "
-        f"{type(value).__name__}): {error!r}. The record was not sent. Declare the topic with a "
+        f"{type(value).__name__}): {error!r}. Nothing was sent. Declare the topic with a "
         "serializer or type that supports these values, or convert them."
     )
     refused.is_lasting = True
@@ -697,7 +697,7 @@ def check_bytes(topic: str, key: Any, value: Any) -> None:
         if given is not None and not isinstance(given, (bytes, bytearray, str)):
             raise SerializationError(
                 f"The {part} of a record for {topic} is of type {type(given).__name__}, and the "
-                "topic has no serializer for that type. The record was not sent. Declare the topic "
+                "topic has no serializer for that type. Nothing was sent. Declare the topic "
                 f'with {part}_serializer="json", or convert the {part} to a string.'
             )
 

@@ -374,7 +374,7 @@ async def test_driver_refuses_unknown_tables_and_a_second_start(tmp_path):
     async with TopologyDriver(app, tmp_path) as driver:
         with pytest.raises(ConfigError, match="no table 'counts'"):
             driver.table("counts")
-    with pytest.raises(ConfigError, match="started before"):
+    with pytest.raises(ConfigError, match="already started"):
         async with TopologyDriver(app, tmp_path):
             pass
 

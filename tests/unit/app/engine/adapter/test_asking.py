@@ -106,16 +106,16 @@ async def test_a_record_that_names_a_topic_which_cannot_be_is_given_up(name, is_
         await driver.feed("orders", "fine")
         await driver.settle()
         [letter] = driver.outputs("asked-dead-letter")
-        assert b"No topic can be called" in dict(letter.headers)["onceflow-error"]
+        assert b"is not a valid topic name" in dict(letter.headers)["onceflow-error"]
 
 
 @pytest.mark.parametrize(
     ("place", "why"),
     [
-        ({"topic": None}, "names of text"),
-        ({"topic": ["copies"]}, "names of text"),
-        ({"partition": 2}, "the topic has 2, from 0 on"),
-        ({"partition": -2}, "the topic has 2, from 0 on"),
+        ({"topic": None}, "must be strings"),
+        ({"topic": ["copies"]}, "must be strings"),
+        ({"partition": 2}, "partition count is 2 (partitions are numbered from 0)"),
+        ({"partition": -2}, "partition count is 2 (partitions are numbered from 0)"),
         ({"partition": "1"}, "TypeError"),
     ],
 )

@@ -69,7 +69,7 @@ def test_explicit_settings_become_ours():
 
 
 def test_a_wrong_value_is_told_by_the_name_that_the_app_uses():
-    with pytest.raises(ConfigError, match="commit_interval_ms is what the app sets as broker_comm"):
+    with pytest.raises(ConfigError, match=r"commit_interval_ms comes from .* setting broker_comm"):
         loaded(broker_commit_interval=86_400, broker_commit_every=1_000_000)
 
 
@@ -230,7 +230,7 @@ async def test_settings_without_effect_are_told_when_a_worker_starts(tmp_path, c
     app = app_with(producer_acks=1, store="rocksdb://", table_standby_replicas=2)
     caplog.set_level(logging.INFO)
     async with TopologyDriver(app, tmp_path):
-        told = re.findall(r"setting_without_effect setting=(\w+) reason='", caplog.text)
+        told = re.findall(r"setting_without_effect setting=(\w+) reason=['\"]", caplog.text)
     assert sorted(told) == ["producer_acks", "store", "table_standby_replicas"]
 
 

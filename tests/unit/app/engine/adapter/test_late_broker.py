@@ -63,7 +63,7 @@ def test_an_app_of_another_broker_is_left_alone(way):
 def test_a_broker_that_is_named_after_parts_were_made_is_refused(part):
     app = faust.App("late")
     part(app)
-    with pytest.raises(ConfigError, match="before the first topic, table or agent"):
+    with pytest.raises(ConfigError, match="declare the first topic, table or agent"):
         app.conf.broker = URL
 
 

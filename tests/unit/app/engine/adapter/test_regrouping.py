@@ -126,10 +126,10 @@ async def test_topics_are_joined_by_another_key_and_pairs_are_grouped_by_a_third
 
 def test_a_wrong_argument_is_refused_and_so_is_a_name_that_is_taken():
     app = onceflow.App("regrouping")
-    with pytest.raises(ConfigError, match=r"app.group_by\(\) takes a topic, and 17 is none"):
+    with pytest.raises(ConfigError, match=r"app.group_by\(\) takes exactly one topic, but got 17"):
         app.group_by(17, str, name="text")
     assert app.group_by("numbers", str, name="text").key_type is None
-    with pytest.raises(ConfigError, match="numbers are grouped by text already"):
+    with pytest.raises(ConfigError, match="numbers is already grouped by text"):
         app.group_by("numbers", repr, name="text")
 
 

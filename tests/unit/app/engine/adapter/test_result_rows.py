@@ -116,7 +116,7 @@ async def yields_nothing(key, value):
 @pytest.mark.parametrize("callback", [None, yields_nothing])
 def test_a_sink_without_rows_is_refused(callback):
     app = onceflow.App("rows")
-    with pytest.raises(ConfigError, match="Yield the rows there"):
+    with pytest.raises(ConfigError, match="Yield the rows from the callback"):
         app.Table("minutes", default=int, on_window_close=callback, sink=table("minutes"))
 
 

@@ -46,4 +46,4 @@ async def test_a_send_to_another_app_is_committed_with_the_record(tmp_path, brok
         assert "Send a record to a topic of the table's app" in refused[0]
     else:
         assert told == []
-        assert "which has other brokers" in refused[0]
+        assert "which uses different brokers" in refused[0]

@@ -42,7 +42,8 @@ def program(tmp_path, monkeypatch):
 def test_an_app_of_stock_faust_runs_and_is_said_to_lack_exactly_once(program, capsys):
     assert run(program("kafka://127.0.0.1:1")) == 3
     said = capsys.readouterr().err
-    assert "shop runs without exactly-once. Its broker is kafka://; write onceflow://" in said
+    assert "shop runs without exactly-once. Its broker URL starts with kafka://" in said
+    assert "change it to onceflow://" in said
 
 
 def test_an_app_of_ours_is_said_to_lack_nothing(program, capsys):
@@ -51,7 +52,7 @@ def test_an_app_of_ours_is_said_to_lack_nothing(program, capsys):
 
 
 def test_an_app_of_stock_faust_cannot_end_by_itself(program):
-    with pytest.raises(ConfigError, match="cannot end by itself"):
+    with pytest.raises(ConfigError, match="does not support bounded runs"):
         run(program("kafka://127.0.0.1:1"), until=RunUntil.CLOSED)
 
 

@@ -197,6 +197,6 @@ async def test_a_task_that_outlives_its_record_sends_nothing():
         await asyncio.sleep(0)
     gc.collect()
     finished.set()
-    with pytest.raises(OutsideRecord, match="finished already"):
+    with pytest.raises(OutsideRecord, match="had finished processing"):
         await task
     assert not runtime.sender.has_effects

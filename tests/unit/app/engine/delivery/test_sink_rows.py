@@ -275,7 +275,7 @@ def test_rows_are_kept_by_participant_with_who_is_to_blame():
 def test_rows_of_one_epoch_are_bounded():
     rows, participant, reader = buffered()
     rows.add(participant, PARTICIPANT_ROWS_BYTES_MAX, reader)
-    with pytest.raises(SerializationError, match="smaller ones"):
+    with pytest.raises(SerializationError, match="smaller transactions"):
         rows.add(participant, 1, reader)
     assert rows.size_bytes == PARTICIPANT_ROWS_BYTES_MAX
 
@@ -288,7 +288,7 @@ def test_rows_without_a_record_or_of_a_ghost_or_for_a_sink_that_is_not_open_are_
     with pytest.raises(StaleAttempt):
         rows.add(participant, 1, reader)
     rows, participant, reader = buffered()
-    with pytest.raises(ConfigError, match="while the worker runs"):
+    with pytest.raises(ConfigError, match="while the worker was running"):
         rows.add(SimpleNamespace(name="late"), 1, reader)
     assert not rows.exist()
 

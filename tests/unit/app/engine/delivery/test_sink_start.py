@@ -131,7 +131,7 @@ def test_sinks_are_told_apart_by_name(path):
     assert configured(agent("a", one), agent("b", one)) == {"lite": one}
     with pytest.raises(ConfigError, match="Two sinks are named lite"):
         configured(agent("c", one), agent("d", other))
-    with pytest.raises(ConfigError, match="9 two-phase sinks"):
+    with pytest.raises(ConfigError, match="9 two-phase-commit sinks"):
         configured(agent("f", *(SqliteParticipant(path, f"s{n}") for n in range(9))))
     with pytest.raises(ConfigError, match="reads no topic"):
         configured(agent("e", one, channel=app.channel()))
@@ -145,7 +145,7 @@ async def test_an_agent_with_sinks_must_yield(path):
         async for _ in stream:
             pass
 
-    with pytest.raises(ConfigError, match="yields nothing"):
+    with pytest.raises(ConfigError, match="does not yield any"):
         await silent._prepare_actor(silent.actor_from_stream(None), silent.beacon)
 
 

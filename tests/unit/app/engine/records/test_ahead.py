@@ -225,7 +225,7 @@ async def test_a_batch_that_returns_too_little_is_told_so(tmp_path):
         await driver.feed(orders, 1)
         await driver.settle()
         [letter] = driver.outputs("rated-dead-letter")
-        assert b"a list of 1 values, and returned []" in dict(letter.headers)["onceflow-error"]
+        assert b"returned [] for a list of length 1" in dict(letter.headers)["onceflow-error"]
 
 
 async def test_calls_of_one_key_follow_one_another(tmp_path):

@@ -237,4 +237,4 @@ async def test_keys_are_read_as_their_class_is_written(tmp_path):
         await driver.settle()
         (letter,) = driver.outputs("foreign-dead-letter")
     assert got == [Id(id=7)]
-    assert b'Give the topic key_serializer="json"' in dict(letter.headers)["onceflow-error"]
+    assert b'topic with key_serializer="json"' in dict(letter.headers)["onceflow-error"]

@@ -270,7 +270,7 @@ async def test_a_topic_that_takes_no_dead_letter_ends_the_worker(tmp_path):
     async with TopologyDriver(app, tmp_path) as driver:
         await refuse(driver, app, Closed)
         await driver.feed("in", "large")
-        with pytest.raises(WorkerFailed, match="shop-dead-letter refuses every dead letter"):
+        with pytest.raises(WorkerFailed, match="shop-dead-letter rejects every record"):
             await driver.settle()
 
 
@@ -285,7 +285,7 @@ async def test_a_missing_right_ends_the_worker_and_is_named(tmp_path, monkeypatc
     async with TopologyDriver(app, tmp_path) as driver:
         await refuse(driver, app, Forbidding)
         await driver.feed("in", "large")
-        with pytest.raises(WorkerFailed, match="right to WRITE to the topic copies") as failed:
+        with pytest.raises(WorkerFailed, match="WRITE ACL is missing for: copies") as failed:
             await driver.settle()
         assert failed.value.exit_code == ConfigError.exit_code
 

@@ -162,7 +162,7 @@ async def test_pending_sends_of_unknown_outcome_fail_with_what_to_do(sender):
     sent = sender.send("out", None, b"v")
     sender.begin(Transaction())
     sender.unknown()
-    with pytest.raises(OutcomeUnknown, match="Read the topic"):
+    with pytest.raises(OutcomeUnknown, match="Check the topic"):
         await sent
 
 
@@ -180,7 +180,7 @@ async def test_a_pending_send_that_is_too_large_fails_alone(sender):
 
 async def test_pending_sends_are_bounded(sender):
     sender.waiting.extend([None] * PENDING_SENDS_MAX)
-    with pytest.raises(OutsideRecord, match="memory stays bounded"):
+    with pytest.raises(OutsideRecord, match="to limit memory use"):
         sender.send("out", None, b"v")
 
 
@@ -262,14 +262,14 @@ async def test_headers_are_taken_in_all_forms(sender, record, given, expected):
 
 async def test_a_header_that_kafka_cannot_take_is_its_records_fault(sender, record):
     sender.begin(Transaction())
-    with pytest.raises(SerializationError, match="'n' of a record for out is a int"):
+    with pytest.raises(SerializationError, match="'n' of a record for out has the type int"):
         sender.send("out", None, b"v", headers={"n": 1})
 
 
 @pytest.mark.parametrize("headers", [{"city": "tea \ud83c"}, [("\ud83c", b"tea")]])
 async def test_headers_with_half_an_emoji_are_refused(sender, record, headers):
     sender.begin(Transaction())
-    with pytest.raises(SerializationError, match="of a record for out has text that UTF-8"):
+    with pytest.raises(SerializationError, match="of a record for out cannot be encoded as UTF-8"):
         sender.send("out", None, b"v", headers=headers)
     assert not sender.has_effects
 

@@ -470,7 +470,7 @@ async def test_a_function_that_uses_tables_ends_the_worker(does, tmp_path):
     app.Table("counts", default=int)
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("in", {"at": NOON})
-        with pytest.raises(WorkerFailed, match=f"given as time= {does} table counts"):
+        with pytest.raises(WorkerFailed, match=f"The time= function {does} table counts"):
             await driver.settle()
     assert seen == {}
 
@@ -483,7 +483,7 @@ WRONG = {
     "no place": ({"time": 7}, {}, "expected a field name"),
     "a hole": ({"time": "a..b"}, {}, "expected a field name"),
     "a coroutine": ({"time": ignored}, {}, "async def"),
-    "a field": ({"time": "att", "value_type": Plain}, {}, "Name one of n, at"),
+    "a field": ({"time": "att", "value_type": Plain}, {}, "Use one of n, at"),
     "a unit alone": ({"time_unit": "ms"}, {}, "time="),
 }
 
