@@ -77,3 +77,9 @@ def test_public_names_in_documents_exist():
     found = named(r"\bonceflow\.([A-Z]\w+)")
     assert {name for _, name in found} >= {"App", "RecordBatch", "WindowedAggregate"}
     expect_none(f"{place}: {name}" for place, name in found if name not in onceflow.__all__)
+
+
+def test_manual_pages_that_messages_refer_to_exist():
+    found = {page for m in production() for page in re.findall(r"app/docs/[\w/-]+\.md", m.text)}
+    assert found
+    expect_none(page for page in found if not (ROOT / page).exists())

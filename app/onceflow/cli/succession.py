@@ -124,10 +124,7 @@ async def _done(runtime: Runtime, wish: Wish) -> dict[str, Any]:
             if wish.back and found.follower.role.stage is Stage.RESTS:
                 await switch.follow()
             gap_s = await switch.run(is_now=wish.now)
-            say(
-                f"{found.follower.name} speaks; it is now the active version. Output was paused "
-                f"for {gap_s:.1f} s."
-            )
+            say(f"{found.follower.name} is now active. Output was paused for {gap_s:.1f} s.")
             found = await progress(versions)
         return document_of(found, gap_s)
 

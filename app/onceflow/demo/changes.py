@@ -18,7 +18,7 @@ from onceflow.kafka.configuration import ClientConfig
 _FINISHES = '"role":"finishes"'
 """What the old version logs when the switch has begun."""
 
-_TAKEN_BACK = "speaks as before"
+_TAKEN_BACK = re.compile("is still active|is active again")
 """What ``onceflow succession`` says if workers were too slow. It may be run again."""
 
 _MOVING = "moving the rows of"
@@ -73,13 +73,13 @@ class Changes:
             if self._kills > 1 > course.kills and _FINISHES in cast.former.log():
                 await course.kill_heir()
             await course.look()
-            if code and _TAKEN_BACK in switch.log_tail():
+            if code and _TAKEN_BACK.search(switch.log_tail()):
                 switch.start()
             elif code:
                 raise WorkerEnded(
                     f"onceflow succession exited with code {code}:\n{switch.log_tail()}"
                 )
-        tell(re.findall(f"{APP_ID} speaks; .*", switch.log())[-1])
+        tell(re.findall(f"{APP_ID} is now active.*", switch.log())[-1])
         await publishing
         for process in (cast.former, cast.heir):
             await off_loop(process.stop)

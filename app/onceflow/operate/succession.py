@@ -366,14 +366,14 @@ class Switch:
                 raise OnceflowError(
                     f"Cannot cut over: {_why(found, waits)}. The watermark is not advancing, "
                     f"because no newer records are arriving. Nothing was changed: {speaker.name} "
-                    "is still active (it speaks as before). Run the command again when records "
+                    "is still active. Run the command again when records "
                     "arrive, or with --now."
                 )
             if time.monotonic() > deadline_s:
                 raise OnceflowError(
                     f"{follower.name} was not ready for the cutover within {self._bound_s:.0f} s: "
-                    f"{_why(found, waits)}. Nothing was changed: {speaker.name} is still active "
-                    "(it speaks as before). Run the command again, or increase --wait."
+                    f"{_why(found, waits)}. Nothing was changed: {speaker.name} is still active. "
+                    "Run the command again, or increase --wait."
                 )
             if time.monotonic() - said_s > _SAY_S:
                 said_s = time.monotonic()
@@ -410,7 +410,7 @@ class Switch:
                 await self._give(speaker, follower, (Stage.SPEAKS, Stage.FOLLOWS))
                 raise OnceflowError(
                     f"The cutover was cancelled after {SWITCH_S_MAX:.0f} s, and {speaker.name} is "
-                    f"active again (it speaks as before). {self._stuck(speaker, follower)} Check "
+                    f"active again. {self._stuck(speaker, follower)} Check "
                     "the logs of that version's workers, and try again."
                 )
             else:
