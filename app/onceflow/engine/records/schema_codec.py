@@ -179,11 +179,11 @@ class SchemaPart:
         try:
             prefix = schemas.known_prefix(value)
             if prefix not in schemas.protobufs:
-                message = f"it is not a Protobuf message, but {self._topic} expects {wanted}"
+                message = f"the value is not a Protobuf message, but {self._topic} expects {wanted}"
                 raise ValueError(message)
             found, at = schemas.protobufs[prefix].locate(value, len(prefix), wanted)
             if found.full_name != wanted:
-                message = f"it is a {found.full_name}, but {self._topic} expects {wanted}"
+                message = f"the value is a {found.full_name}, but {self._topic} expects {wanted}"
                 raise ValueError(message)
             return parsed(self._kind, value[at:])
         except UNREADABLE as error:
