@@ -33,6 +33,7 @@ from onceflow.engine.event_time.watermarks import (
 )
 from onceflow.engine.records.effects import fail_attempt
 from onceflow.engine.records.event import current_record
+from onceflow.engine.records.graph import shared_tables
 from onceflow.engine.records.lockstep import let_catch_up
 from onceflow.engine.records.open_records import LatestTime
 from onceflow.engine.stores.stored_table import StoredTable
@@ -172,13 +173,12 @@ class Punctuator:
         gate = self.gate
         if gate.is_punctuating or (self._awaits_end and not gate.closed):
             return True
-        if (gate.closed or gate.asked or gate.rejected or cursor.in_progress) and self._is_off(
-            batch
-        ):
-            return False
-        if self._due is not None or (self._priority is not None and self._yields(cursor)):
-            return True
-        return self._finds_due(cursor, batch.partition, batch.run.offsets[index], index)
+        is_due = (
+            self._due is not None
+            or (self._priority is not None and self._yields(cursor))
+            or self._finds_due(cursor, batch.partition, batch.run.offsets[index], index)
+        )
+        return is_due and not self._is_off(batch)
 
     def _finds_due(self, cursor: Cursor, partition: Partition, offset: int, index: int) -> bool:
         """Advance the watermarks; return whether callbacks have to run before a record."""
@@ -382,7 +382,7 @@ class Punctuator:
     @cached_property
     def _shared(self) -> frozenset[str]:
         """The names of the windowed tables with a callback that two agents of a topic use."""
-        return self.graph.shared_tables().intersection(
+        return shared_tables(self.graph, self.context.app.agents.values()).intersection(
             [
                 each.name
                 for each in self.context.tables()

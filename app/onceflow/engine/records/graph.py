@@ -93,16 +93,6 @@ class Graph:
         sent_to = [name for each in outputs.values() for name in topic_names(each.topic)]
         return {str(source.changelog_topic_name), *sent_to}
 
-    def shared_tables(self) -> frozenset[str]:
-        """Return the names of the tables that two agents of the same topic use."""
-        users = Counter(
-            (str(table.name), topic)
-            for connections in map(self.connections, self._agents.values())
-            for table in connections.tables
-            for topic in connections.reads
-        )
-        return frozenset([name for (name, _), count in users.items() if count > 1])
-
     def sources_of_tables(self) -> dict[str, set[str]]:
         """Return per table or aggregate the topics of the agents that use it.
 
@@ -313,6 +303,17 @@ class Graph:
             if agent.mentioned.has_derived_streams and not self.before({topic}).isdisjoint(reads)
         ]
         return {*reads, *derived}
+
+
+def shared_tables(graph: Graph, agents: Iterable[Any]) -> frozenset[str]:
+    """Return the names of the tables that two agents of the same topic use."""
+    users = Counter(
+        (str(table.name), topic)
+        for connections in map(graph.connections, agents)
+        for table in connections.tables
+        for topic in connections.reads
+    )
+    return frozenset([name for (name, _), count in users.items() if count > 1])
 
 
 def _upstream(topics: Iterable[str], *sources: Mapping[str, Iterable[str]]) -> set[str]:
