@@ -40,6 +40,16 @@ class LateBounds(NamedTuple):
 NOTHING_LATE = LateBounds()
 
 
+def check_grace(grace_ms: int) -> None:
+    """Raise `ConfigError` for a negative grace period."""
+    if grace_ms < 0:
+        raise ConfigError(
+            f"a grace period of {grace_ms / 1000} s is negative and would treat in-order records "
+            "as late. Use 0 if records arrive in order, or the maximum delay of out-of-order "
+            "records."
+        )
+
+
 class Closed(NamedTuple):
     """The windows that are closed, by time in milliseconds.
 
@@ -73,12 +83,7 @@ class GraceWindows:
     grace_ms: int = 0
 
     def __post_init__(self) -> None:
-        if self.grace_ms < 0:
-            raise ConfigError(
-                f"a grace period of {self.grace_ms / 1000} s is negative and would close windows "
-                "before their end. Use 0 if records arrive in order, or the maximum delay of "
-                "out-of-order records."
-            )
+        check_grace(self.grace_ms)
 
     def due_ms(self, start_s: float) -> int:
         """Return the clock at which the window with this start is closed.

@@ -22,7 +22,7 @@ from enum import StrEnum
 from itertools import product
 from typing import NamedTuple
 
-from onceflow.decisions.grace import NOTHING_LATE, LateBounds
+from onceflow.decisions.grace import NOTHING_LATE, LateBounds, check_grace
 from onceflow.errors import ConfigError
 
 
@@ -80,12 +80,7 @@ class JoinInterval:
                 f"within=({self.first_ms / 1000}, {self.last_ms / 1000}) ends before it starts, so "
                 "no records would match. Put the smaller number first."
             )
-        if self.grace_ms < 0:
-            raise ConfigError(
-                f"a grace period of {self.grace_ms / 1000} s is negative and would treat in-order "
-                "records as late. Use 0 if records arrive in order, or the maximum delay of "
-                "out-of-order records."
-            )
+        check_grace(self.grace_ms)
         width_ms = self.last_ms - self.first_ms
         block_ms = next((each for each in _LENGTHS_MS if each >= width_ms), None)
         if block_ms is None:

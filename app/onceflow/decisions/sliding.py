@@ -21,8 +21,7 @@ from functools import partial
 from itertools import groupby
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from onceflow.decisions.grace import NOTHING_LATE, LateBounds
-from onceflow.errors import ConfigError
+from onceflow.decisions.grace import NOTHING_LATE, LateBounds, check_grace
 
 VALUES_MAX: Final = 64
 """Values in a block that is not split. More are slower to write, fewer make more rows."""
@@ -46,12 +45,7 @@ class SlidingWindows:
     grace_ms: int = 0
 
     def __post_init__(self) -> None:
-        if self.grace_ms < 0:
-            raise ConfigError(
-                f"a grace period of {self.grace_ms / 1000} s is negative and would treat in-order "
-                "records as late. Use 0 if records arrive in order, or the maximum delay of "
-                "out-of-order records."
-            )
+        check_grace(self.grace_ms)
 
     def due_ms(self, start_s: float) -> int:
         """Return the clock at which a block can be deleted, with the one that it is a part of."""

@@ -13,7 +13,7 @@ from onceflow.former import present_names
 def test_a_former_module_has_what_it_had():
     former = importlib.import_module("onceflow.cli.dlq_shown")
     assert former.print_letters is records_shown.print_letters
-    with pytest.raises(AttributeError, match=r"dlq_shown.* has no attribute 'sing' any more"):
+    with pytest.raises(AttributeError, match=r"dlq_shown.* no longer has an attribute 'sing'"):
         former.sing  # noqa: B018
 
 

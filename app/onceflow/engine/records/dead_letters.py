@@ -63,7 +63,7 @@ _LOGGED_MAX = 10
 """Failed records, and ended ones, per agent and epoch that are logged singly: a log line costs more
 than a record."""
 
-_KILLED = ErrorText(*("the worker process died while processing this record",) * 2)
+_KILLED = ErrorText(*("the process died while processing it",) * 2)
 
 
 def alike(run: Run) -> int:

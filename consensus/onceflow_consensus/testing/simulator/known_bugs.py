@@ -265,7 +265,7 @@ torn-tail-taken-for-damage: storage.segments:_torn_bytes
 +         raise _corrupt(name, offset, str(damage))
 
 damage-taken-for-a-torn-tail: storage.segments:_torn_bytes
-- raise _corrupt(name, offset, f"{damage}, and batch {later} behind it is whole")
+- raise _corrupt(name, offset, f"{damage}, but the later batch {later} is intact")
 + return written
 
 hard-state-not-repeated-in-a-new-segment: storage.durable_log:LogFiles._write_head

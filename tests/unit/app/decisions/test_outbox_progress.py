@@ -23,7 +23,7 @@ def test_a_target_without_progress_begins_with_a_log_of_which_nothing_was_delete
 @pytest.mark.parametrize(
     ("progress", "what"),
     [
-        (None, "begins at offset 10"),
+        (None, "starts at offset 10"),
         (Progress("t0", 30), "recreated"),
         (Progress("t1", 9), "restored to an earlier state"),
         (Progress("t1", 51), "Kafka lost records"),
