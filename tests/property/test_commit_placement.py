@@ -86,11 +86,13 @@ def timers_app(*, has_second_reader=False):
 
 
 def with_slow_reader(app, events):
+    copies = app.topic("copies", value_serializer="json")
+
     @app.agent(events)
     async def copy(stream):
         async for value in stream:
             await asyncio.sleep(0.001 * (value["id"] % 2))
-            await app.send("copies", value=value["id"])
+            await copies.send(value=value["id"])
 
     return app
 

@@ -33,7 +33,7 @@ from onceflow.engine.event_time.watermarks import (
 )
 from onceflow.engine.records.effects import fail_attempt
 from onceflow.engine.records.event import current_record
-from onceflow.engine.records.graph import shared_tables
+from onceflow.engine.records.graph import may_be_shared
 from onceflow.engine.records.lockstep import let_catch_up
 from onceflow.engine.records.open_records import LatestTime
 from onceflow.engine.stores.stored_table import StoredTable
@@ -381,13 +381,13 @@ class Punctuator:
 
     @cached_property
     def _shared(self) -> frozenset[str]:
-        """The names of the windowed tables with a callback that two agents of a topic use."""
-        return shared_tables(self.graph, self.context.app.agents.values()).intersection(
-            [
-                each.name
-                for each in self.context.tables()
-                if _has_callback(each) and not _is_timers(each)
-            ]
+        """The names of the windowed tables with a callback that two agents of a topic may use."""
+        agents = self.context.app.agents
+        return frozenset(
+            each.name
+            for each in self.context.tables()
+            if _has_callback(each) and not _is_timers(each)
+            if may_be_shared(self.graph, each, agents)
         )
 
     def reset(self) -> None:

@@ -305,15 +305,15 @@ class Graph:
         return {*reads, *derived}
 
 
-def shared_tables(graph: Graph, agents: Iterable[Any]) -> frozenset[str]:
-    """Return the names of the tables that two agents of the same topic use."""
-    users = Counter(
-        (str(table.name), topic)
-        for connections in map(graph.connections, agents)
-        for table in connections.tables
-        for topic in connections.reads
+def may_be_shared(graph: Graph, table: Any, agents: Mapping[str, Any]) -> bool:
+    """Return whether two agents of the same topic may use a table, as far as their code shows."""
+    readers = Counter(
+        topic
+        for name, agent in agents.items()
+        if (reached := graph.reached[name]) is None or any(each is table for each in reached)
+        for topic in topic_names(agent.channel)
     )
-    return frozenset([name for (name, _), count in users.items() if count > 1])
+    return any(count > 1 for count in readers.values())
 
 
 def _upstream(topics: Iterable[str], *sources: Mapping[str, Iterable[str]]) -> set[str]:

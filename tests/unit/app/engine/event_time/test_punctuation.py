@@ -246,6 +246,26 @@ async def test_a_callback_that_awaits_a_cancelled_future_has_failed(tmp_path, or
         assert reminded(driver) == [each for each in ALL if each != order]
 
 
+async def test_a_record_is_late_for_both_agents_that_write_a_window_or_for_neither(tmp_path):
+    app, closed = onceflow.App("shop", topic_partitions=1), []
+    orders = app.topic("orders", key_type=str, value_type=int)
+    app.Timers("unused", on_due=print)
+    windows = app.Table("counts", default=int, on_window_close=lambda _, n: closed.append(n))
+    app.counts = windows.tumbling(10, grace=0)
+
+    async def count(stream):
+        async for event in stream.events():
+            app.counts[event.key] += 1  # Inspection cannot tell which table this is.
+
+    for name in ("first", "second"):
+        app.agent(orders, name=name)(count)
+    async with TopologyDriver(app, tmp_path) as driver:
+        for at_s in (25, 5):
+            await driver.feed("orders", 1, key="ann", timestamp=START_S + at_s)
+        await driver.finish()
+    assert closed == [2, 2]
+
+
 async def test_a_window_that_two_agents_use_closes_before_the_window_it_feeds(tmp_path):
     app, closed = onceflow.App("shop", topic_partitions=1), []
     orders = app.topic("orders", key_type=str, value_type=int)
