@@ -172,11 +172,13 @@ class NoteFirst(Struct, frozen=True):
 class TryAlone(Struct, frozen=True):
     """Give the next ``records`` records of ``partition`` to the agents, then end the epoch.
 
-    Nothing else is yielded until then.
+    Nothing else is yielded until then. If the attempt ``is_noted`` in the marker, it must not be
+    postponed: a crash meanwhile would count against its record.
     """
 
     partition: Partition
     records: int
+    is_noted: bool = False
 
 
 class Hold(Struct, frozen=True):
@@ -503,7 +505,7 @@ class FailurePolicy:
                 may_kill = _ANY_AGENT in suspect.attempts and not self._ended(suspect)
                 if may_kill and suspect.noted is _Noted.NO:
                     return NoteFirst(partition)
-                return TryAlone(partition, suspect.records)
+                return TryAlone(partition, suspect.records, may_kill)
             if suspect.noted is _Noted.YES:
                 # Its marker counts an attempt: a death by another record would be blamed on it.
                 return Hold(held, frozenset({partition}))

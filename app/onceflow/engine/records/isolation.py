@@ -144,7 +144,7 @@ class Isolation:
         """Return the plan of the policy; without suspects if these have held up others for long."""
         committed = self.inbox.machine.committed_offsets
         plan = self.policy.plan(committed, in_hand, self.waiting)
-        is_next = isinstance(plan, NoteFirst) or (isinstance(plan, TryAlone) and plan.records > 1)
+        is_next = isinstance(plan, NoteFirst) or (isinstance(plan, TryAlone) and not plan.is_noted)
         if not is_next or self.lost_s <= _LOST_S_MAX:
             return plan
         match self.policy.plan(committed, in_hand, frozenset(committed)):

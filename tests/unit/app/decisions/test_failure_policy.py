@@ -88,7 +88,7 @@ def test_each_attempt_at_a_record_that_may_crash_the_worker_is_counted_first():
     failures.record_failed(failure(7))
     assert plan(failures, 7, 7) == NoteFirst(P)
     commit(failures, 7, attempts=4)
-    assert plan(failures, 7, 7) == TryAlone(P, 1)
+    assert plan(failures, 7, 7) == TryAlone(P, 1, is_noted=True)
 
 
 def test_a_failing_batch_is_halved_until_one_record_is_left():
@@ -201,7 +201,7 @@ def test_while_a_noted_record_is_missing_only_its_partition_changes_the_plan():
     failures.committed(there, {P: 3, Q: 2})
     missing = Hold(frozenset([P, Q]), frozenset([P]))
     assert failures.plan(there, {Q: Offset(0)}) == missing
-    assert failures.plan(there, there) == TryAlone(P, 1)
+    assert failures.plan(there, there) == TryAlone(P, 1, is_noted=True)
 
 
 def test_the_first_record_after_a_gap_is_the_suspect():

@@ -163,6 +163,30 @@ async def test_suspects_that_have_held_up_others_wait_until_these_have_had_their
         assert len(driver.outputs("shop-dead-letter")) == 1
 
 
+async def test_the_retry_of_a_single_record_waits_until_others_have_had_their_time(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(isolation, "_LOST_S_MAX", -1)
+    app = an_app_with_aborts()
+
+    @app.agent(app.topic("bulk", value_type=int))
+    async def collect(stream):
+        async for _ in stream.take(2, within=3600):
+            pass
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed("bulk", 1)
+        await driver.feed("clicks", 1)
+        await until(lambda: runtime_of(app).inflow.isolation.plan)
+        for _ in range(5):
+            await asyncio.sleep(0.02)
+            await driver._end_epoch()
+        assert app.tried == [1]
+        await driver.feed("bulk", 2)
+        await driver.settle()
+        assert app.tried == [1] * 4
+
+
 async def test_an_abort_reads_nothing_again_that_is_at_hand(tmp_path):
     app = an_app_with_aborts()
     orders, clicks = Partition("orders", 0), Partition("clicks", 0)
