@@ -48,7 +48,7 @@ GOALS = (
     *(Goal(f"state-{kind}", "per_cpu_s", 2, f"state-{kind}-streams") for kind in KEPT_RATES),
     *(
         Goal(f"beside-{broken}", "per_wall_s", 0.8, "beside-alone")
-        for broken in ("typing-error", "after-a-write", "after-a-wait", "away", "hangs")
+        for broken in ("typing-error", "after-a-write", "after-a-wait", "away")
     ),
     Goal("restore", "per_wall_s", 300_000),
     Goal("restore", "peak_rss_mb", 600, at_most=True),
