@@ -1,0 +1,385 @@
+"""A model database, with a two-phase-commit sink and an outbox sink that write to it.
+
+The database outlives the workers. Every call is a request that travels in virtual time, takes
+effect atomically on arrival, and is answered after another delay. A request that has been sent
+takes effect even if its client is killed or has given up, so a PREPARE can arrive after another
+worker has taken over. Marker rows and their locks behave as in the PostgreSQL sink.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, cast, overload
+
+import msgspec
+
+from onceflow.columns.models import plain_inside
+from onceflow.decisions.outbox import Progress
+from onceflow.errors import (
+    LaterVersion,
+    ParticipantUnavailable,
+    RowsRefused,
+    SerializationError,
+    Superseded,
+    Unreachable,
+)
+from onceflow.ids import BranchId, CommitEpoch, Incarnation
+from onceflow.limits import OUTBOX_UNTOLD_MAX, PREPARE_S_MAX
+from onceflow.sinks.gid import Scope
+from onceflow.sinks.outbox import OnRefused, OutboxRun, OutboxSink, ProgressMoved, RefusedMessage
+from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant, Standing
+from onceflow.sinks.rows import Delete, items_of
+from onceflow.sinks.sql_outbox import decode_message, encode_rows
+
+if TYPE_CHECKING:
+    from onceflow.simulation.scheduler import Scheduler
+
+T = TypeVar("T")
+
+_LATENCIES_S: Final = (0.0002, 0.0005, 0.001, 0.001, 0.002, 0.005, 0.02, 0.1)
+"""One-way latencies. The long ones let faults happen in the middle of a call."""
+
+_LATE_S: Final = (0.05, 0.5, 2.0, 12.0)
+"""How long a request without a client is delayed. The longest delay outlasts a rebalance."""
+
+_NO_MARKER: Final = MarkerRow(CommitEpoch(0), Standing.ACTIVE)
+
+
+@dataclass(slots=True)
+class _Request(Generic[T]):
+    """One call of a sink. ``can_be_late`` is set if it may arrive after its client has gone."""
+
+    effect: Callable[[], T]
+    can_be_late: bool = False
+    is_cancelled: bool = False
+    result: T | None = None
+    error: Exception | None = None
+
+
+@dataclass(slots=True)
+class _SinkTables:
+    """What the database stores for one sink name in one scope, apart from the rows."""
+
+    prepared: dict[BranchId, list[Any]] = field(default_factory=dict[BranchId, list[Any]])
+    preparing: dict[BranchId, _Request[None]] = field(default_factory=dict[BranchId, Any])
+    markers: dict[Incarnation, MarkerRow] = field(default_factory=dict[Incarnation, MarkerRow])
+    progress: dict[int, Progress] = field(default_factory=dict[int, Progress])
+    refused: list[RefusedMessage] = field(default_factory=list[RefusedMessage])
+    """The rejected outbox messages that are not in the dead-letter queue yet."""
+
+    def check_marker_is_unlocked(self, incarnation: Incarnation) -> None:
+        if any(each.incarnation == incarnation for each in self.prepared):
+            raise ParticipantUnavailable("a prepared transaction locks the marker row")
+
+
+class Database:
+    """An append-only table in a database that supports both kinds of sink.
+
+    Args:
+        scheduler: The scheduler of the simulation.
+        name: The default name of the sinks.
+        rejects: Returns whether a row violates a constraint.
+        columns: The columns of the table. By default, a row may have any columns.
+
+    Attributes:
+        is_available: While False, calls raise `ParticipantUnavailable` (``open``: `Unreachable`).
+        loss: The probability that the connection breaks during a call that still takes effect.
+        rows: The committed rows in order, as dicts of plain values or as `Delete` objects.
+    """
+
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        name: str = "db",
+        rejects: Callable[[Any], bool] | None = None,
+        columns: Collection[str] | None = None,
+    ) -> None:
+        self.name = name
+        self.is_available = True
+        self.loss = 0.0
+        self.rows: list[Any] = []
+        self._scheduler = scheduler
+        self._random = scheduler.random(f"database.{name}")
+        self._rejects = rejects
+        self._columns = columns
+        self._tables: dict[tuple[str, str], _SinkTables] = {}
+
+    @property
+    def prepared(self) -> dict[BranchId, list[Any]]:
+        """The rows of all prepared transactions."""
+        found: dict[BranchId, list[Any]] = {}
+        for tables in self._tables.values():
+            for branch, rows in tables.prepared.items():
+                found.setdefault(branch, []).extend(rows)
+        return found
+
+    @overload
+    def sink(self, delivery: Literal["two_phase"], name: str | None = None) -> TwoPhaseSink: ...
+    @overload
+    def sink(self, delivery: Literal["outbox"], name: str | None = None) -> ModelOutboxSink: ...
+    def sink(self, delivery: str, name: str | None = None) -> TwoPhaseSink | ModelOutboxSink:
+        """Return a new sink for ``@app.agent(sink=[...])``."""
+        kind = TwoPhaseSink if delivery == "two_phase" else ModelOutboxSink
+        return kind(self, name or self.name)
+
+    def connect(self, scope: Scope, sink_name: str) -> _SinkTables:
+        """Return the tables of a sink, after one round trip."""
+        self._scheduler.sleep(2 * self._latency_s())
+        if not self.is_available:
+            raise Unreachable(f"The simulated database {self.name} is unavailable.")
+        return self._tables.setdefault((scope.scope, sink_name), _SinkTables())
+
+    def encode(self, value: object) -> EncodedRows:
+        """Encode a yielded value as outbox messages, which both kinds of sink use."""
+        rows: list[tuple[tuple[str, ...], bool, tuple[Any, ...]]] = []
+        for item in items_of(value):
+            if isinstance(item, Delete):
+                rows.append((("key",), True, (_plain(item.key),)))
+            elif self._columns is None or all(name in self._columns for name in item):
+                rows.append((tuple(map(str, item)), False, tuple(map(_plain, item.values()))))
+            else:
+                raise SerializationError(f"table {self.name} has only the columns {self._columns}")
+        return encode_rows(rows)
+
+    def checked_rows(self, messages: Sequence[bytes], culprit: int | None) -> list[Any]:
+        """Decode messages into rows, or raise `RowsRefused` with this culprit."""
+        try:
+            rows = [
+                Delete(values[0])
+                if piece.is_delete
+                else dict(zip(piece.columns, values, strict=True))
+                for message in messages
+                for piece in decode_message(message)
+                for values in piece.rows
+            ]
+        except SerializationError as error:
+            raise RowsRefused(str(error), culprit=culprit) from error
+        if self._rejects is not None and any(map(self._rejects, rows)):
+            self._scheduler.count("sink.rows_refused")
+            # A deferred constraint does not identify the row.
+            is_deferred = self._random.random() < 1 / 3
+            raise RowsRefused(
+                f"a row violates a constraint of table {self.name}",
+                culprit=None if is_deferred else culprit,
+            )
+        return rows
+
+    def call(self, request: _Request[T]) -> T:
+        """Send a request, and block until its response arrives or the connection breaks."""
+        scheduler, client = self._scheduler, self._scheduler.current
+        answered = scheduler.event()
+        is_lost = self.loss > 0 and self._random.random() < self.loss
+
+        def arrive() -> None:
+            is_abandoned = is_lost or not client.is_alive
+            if request.can_be_late and is_abandoned and self._random.random() < 1 / 2:
+                scheduler.count("sink.request_late")
+                scheduler.call_later(self._random.choice(_LATE_S), self._execute, request)
+            else:
+                self._execute(request)
+            scheduler.call_later(self._latency_s(), answered.set)
+
+        scheduler.call_later(self._latency_s(), arrive)
+        if not answered.wait(PREPARE_S_MAX) or is_lost:
+            scheduler.count("sink.response_lost")
+            raise ParticipantUnavailable(f"the connection to database {self.name} broke")
+        if request.error is not None:
+            raise request.error
+        return cast("T", request.result)
+
+    def _execute(self, request: _Request[Any]) -> None:
+        if request.is_cancelled:
+            request.error = ParticipantUnavailable("another worker ended the session")
+        elif not self.is_available:
+            self._scheduler.count("sink.unavailable")
+            request.error = ParticipantUnavailable(f"database {self.name} is unavailable")
+        else:
+            try:
+                request.result = request.effect()
+            except (ParticipantUnavailable, Superseded, RowsRefused, LaterVersion) as error:
+                request.error = error
+
+    def _latency_s(self) -> float:
+        return self._random.choice(_LATENCIES_S)
+
+
+class TwoPhaseSink(Participant):
+    """A sink that prepares transactions in a `Database`."""
+
+    system = "a simulated database"
+
+    def __init__(self, database: Database, name: str) -> None:
+        self.name = self.label = name
+        self._database = database
+        self._tables = _SinkTables()
+
+    def encode(self, value: object) -> EncodedRows:
+        return self._database.encode(value)
+
+    def open(self, scope: Scope) -> None:
+        self._tables = self._database.connect(scope, self.name)
+
+    def prepare(self, branch: BranchId, rows: Sequence[EncodedRows]) -> None:
+        database, tables = self._database, self._tables
+        payloads = [each.payload for each in rows]
+
+        def effect() -> None:
+            tables.preparing.pop(branch, None)
+            written = [
+                row
+                for index, messages in enumerate(payloads)
+                for row in database.checked_rows(messages, index)
+            ]
+            tables.check_marker_is_unlocked(branch.incarnation)
+            marker = tables.markers.get(branch.incarnation, _NO_MARKER)
+            if marker.raised is Standing.RAISED or marker.commit_epoch >= branch.commit_epoch:
+                raise Superseded(f"the marker row in {database.name} does not allow this epoch")
+            tables.prepared[branch] = written
+
+        request = tables.preparing[branch] = _Request(effect, can_be_late=True)
+        database.call(request)
+
+    def commit(self, branch: BranchId) -> FinishOutcome:
+        database, tables = self._database, self._tables
+
+        def effect() -> FinishOutcome:
+            if branch in tables.prepared:
+                database.rows.extend(tables.prepared.pop(branch))
+                tables.markers[branch.incarnation] = MarkerRow(branch.commit_epoch, Standing.ACTIVE)
+            marker = tables.markers.get(branch.incarnation)
+            is_done = marker is not None and marker.commit_epoch == branch.commit_epoch
+            return FinishOutcome.DONE if is_done else FinishOutcome.MISSING
+
+        return database.call(_Request(effect))
+
+    def roll_back(self, branch: BranchId) -> None:
+        tables = self._tables
+
+        def effect() -> None:
+            # The PostgreSQL sink first ends the session whose PREPARE may still be in flight.
+            if branch in tables.preparing:
+                tables.preparing.pop(branch).is_cancelled = True
+            tables.prepared.pop(branch, None)
+
+        self._database.call(_Request(effect))
+
+    def branches(self) -> list[BranchId]:
+        return self._database.call(_Request(lambda: list(self._tables.prepared)))
+
+    def marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
+        return self._database.call(_Request(lambda: self._tables.markers.get(incarnation)))
+
+    def raise_marker(self, incarnation: Incarnation) -> None:
+        tables = self._tables
+
+        def effect() -> None:
+            tables.check_marker_is_unlocked(incarnation)
+            marker = tables.markers.get(incarnation, _NO_MARKER)
+            tables.markers[incarnation] = MarkerRow(marker.commit_epoch, Standing.RAISED)
+
+        self._database.call(_Request(effect))
+
+    def close(self) -> None:
+        """Do nothing, because the sink keeps no connection between calls."""
+
+
+class ModelOutboxSink(OutboxSink):
+    """A sink that applies outbox messages to a `Database`.
+
+    A local transaction takes no locks. Its progress rows are compared again when it commits.
+    """
+
+    system = "a simulated database"
+
+    def __init__(self, database: Database, name: str) -> None:
+        self.name = self.label = name
+        self.where = f"the simulated database {database.name}"
+        self.on_error = OnRefused.DEAD_LETTER
+        self._database = database
+        self._tables = _SinkTables()
+        self._transaction: tuple[Sequence[OutboxRun], list[Any]] | None = None
+
+    def encode(self, value: object) -> EncodedRows:
+        return self._database.encode(value)
+
+    def open(self, scope: Scope) -> str:
+        self._tables = self._database.connect(scope, self.name)
+        return f"identity-of-{self._database.name}"
+
+    def progress(self) -> Mapping[int, Progress]:
+        return self._database.call(_Request(lambda: dict(self._tables.progress)))
+
+    def write(self, runs: Sequence[OutboxRun]) -> None:
+        self._transaction = None
+        database, runs = self._database, list(runs)
+
+        def effect() -> list[Any]:
+            self._moved_progress(runs)
+            return [
+                row
+                for run in runs
+                if run.refusal is None
+                for index, message in enumerate(run.messages)
+                for row in database.checked_rows([message], index if len(runs) == 1 else None)
+            ]
+
+        self._transaction = (runs, database.call(_Request(effect)))
+
+    def commit(self) -> None:
+        if self._transaction is None:
+            raise ParticipantUnavailable("the transaction was rolled back")
+        (runs, rows), self._transaction = self._transaction, None
+        database, tables = self._database, self._tables
+
+        def effect() -> None:
+            tables.progress = self._moved_progress(runs)
+            database.rows.extend(rows)
+            tables.refused.extend(
+                RefusedMessage(run.topic_id, run.number, run.offsets[0], why, run.messages[0])
+                for run in runs
+                if (why := run.refusal) is not None
+            )
+
+        database.call(_Request(effect, can_be_late=True))
+
+    def untold(self, numbers: AbstractSet[int]) -> list[RefusedMessage]:
+        def effect() -> list[RefusedMessage]:
+            wanted = [each for each in self._tables.refused if each.number in numbers]
+            return sorted(wanted, key=lambda each: (each.number, each.offset))[:OUTBOX_UNTOLD_MAX]
+
+        return self._database.call(_Request(effect))
+
+    def told(self, messages: Sequence[RefusedMessage]) -> None:
+        tables, places = self._tables, {each.place for each in messages}
+
+        def effect() -> None:
+            tables.refused = [each for each in tables.refused if each.place not in places]
+
+        self._database.call(_Request(effect))
+
+    def close(self) -> None:
+        self._transaction = None
+
+    def _moved_progress(self, runs: Sequence[OutboxRun]) -> dict[int, Progress]:
+        """Return the progress rows after these runs, without storing them."""
+        progress = dict(self._tables.progress)
+        for run in runs:
+            expected = None if run.expected is None else Progress(run.topic_id, run.expected)
+            if progress.get(run.number) != expected:
+                raise ProgressMoved(f"another worker applies partition {run.number} of the outbox")
+            progress[run.number] = Progress(run.topic_id, run.next_offset)
+        return progress
+
+
+def _plain(value: object) -> Any:
+    """Convert a column's value to types that msgpack stores unchanged."""
+    return msgspec.to_builtins(value, builtin_types=(bytes,), enc_hook=_plain_or_text)
+
+
+def _plain_or_text(value: object) -> Any:
+    try:
+        return plain_inside(value)
+    except TypeError:
+        return str(value)
