@@ -7,15 +7,17 @@ type checker keeps them apart.
 from __future__ import annotations
 
 import secrets
+from base64 import urlsafe_b64encode
+from collections.abc import Callable
 from typing import NamedTuple, NewType
 
 Incarnation = NewType("Incarnation", str)
 """One start of one worker process: random, never used twice."""
 
 
-def new_incarnation() -> Incarnation:
-    """Return the name of a process that begins."""
-    return Incarnation(secrets.token_urlsafe(9))
+def new_incarnation(token_bytes: Callable[[int], bytes] = secrets.token_bytes) -> Incarnation:
+    """Return a random id for a worker process that is starting."""
+    return Incarnation(urlsafe_b64encode(token_bytes(9)).decode())
 
 
 CommitEpoch = NewType("CommitEpoch", int)

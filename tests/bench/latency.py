@@ -54,7 +54,7 @@ class Latency:
         reader = self._reader()
         try:
             self._wait_ready(reader)
-            self._start_s = time.time() + 0.5  # noqa: TID251 - record timestamps are wall clock
+            self._start_s = time.time() + 0.5
             sender = threading.Thread(target=self._send, daemon=True)
             sender.start()
             latencies_ms, seen = self._read(reader)
@@ -105,7 +105,7 @@ class Latency:
         chance = random.Random(3)
         for number in range(self._events):
             due_s = self._start_s + number / self._rate
-            ahead_s = due_s - time.time()  # noqa: TID251
+            ahead_s = due_s - time.time()
             if ahead_s > 0.001:
                 producer.poll(0)
                 time.sleep(ahead_s)
@@ -121,11 +121,11 @@ class Latency:
         warm_s = self.warm_s
         end_s = self._start_s + self._seconds + DRAIN_S
         latencies_ms, seen = [], 0
-        while seen < self._events and time.time() < end_s:  # noqa: TID251
+        while seen < self._events and time.time() < end_s:
             for message in reader.consume(1_000, 0.01):
                 if message.error() is not None or message.key().startswith(b"ready"):
                     continue
-                at_s = time.time()  # noqa: TID251
+                at_s = time.time()
                 visible = self._became_visible(message.key(), orjson.loads(message.value())["n"])
                 seen += len(visible)
                 latencies_ms += [(at_s - due_s) * 1000 for due_s in visible if due_s > warm_s]

@@ -62,7 +62,7 @@ class Shop:
     def send(self, count):
         """Send orders of five customers, one after the other; wait for their results."""
         for _ in range(count // 20):
-            now_ms = int(time.time() * 1000)  # noqa: TID251 - live data
+            now_ms = int(time.time() * 1000)
             numbers = range(self.sent, self.sent + 20)
             rows = [(b"k%d" % (n % 5), b"%d" % n, None, now_ms) for n in numbers]
             self.program.send(f"{self.app_id}-orders", rows)
@@ -94,7 +94,7 @@ def shop(tmp_path_factory, kafka):
     # From here on all partitions are known: those of group_by() come later than the others.
     made.program.wait_values(f"{app_id}-by_tens-changelog", 10, 2)
     made.send(180)
-    made.middle_ms = int(time.time() * 1000)  # noqa: TID251 - the time of records
+    made.middle_ms = int(time.time() * 1000)
     time.sleep(0.01)
     made.program.send(f"{app_id}-orders", [(b"k0", b"7777", None, None)])
     made.program.wait_values(f"{app_id}-dead-letter", 1)
@@ -213,14 +213,14 @@ def test_an_hour_with_kills_is_replayed_to_the_present_rows(tmp_path, kafka, uni
     moments = []
     for turn in range(6):
         shop.send(400)
-        moments.append(int(time.time() * 1000))  # noqa: TID251 - the time of records
+        moments.append(int(time.time() * 1000))
         if turn in {2, 4}:
             workers[turn // 2 - 1].kill()
             workers[turn // 2 - 1] = shop.program.start(workers[turn // 2 - 1].name)
         shop.send(200)
     assert {worker.stop() for worker in workers} == {0}
     for moment_ms in moments[1::2]:
-        seconds = int(time.time() - moment_ms / 1000)  # noqa: TID251 - the time of records
+        seconds = int(time.time() - moment_ms / 1000)
         found = json.loads(shop.run("audit", "--last", f"{seconds}s", "-o", "json"))
         assert found["differences"] == [], found
         assert found["unsteady"] == []

@@ -96,7 +96,7 @@ class Versions:
 
     def _send(self):
         while not self.is_over.is_set():
-            now_ms = int(time.time() * 1000)  # noqa: TID251 - live data
+            now_ms = int(time.time() * 1000)
             numbers = range(self.sent, self.sent + 20)
             rows = [(b"k%d" % (n % 5), b"%d" % n, None, now_ms) for n in numbers]
             self.program.send(f"{self.place}-orders", rows)

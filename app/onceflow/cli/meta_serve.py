@@ -154,7 +154,7 @@ def serve_http(
     view = MemberView(identity, max_lag_entries=KEPT_LOG_ENTRIES)
 
     def show(member: Member) -> None:
-        at_s = time.time()  # noqa: TID251 - an edge: what people are shown
+        at_s = time.time()
         view.publish(facts_of(member, machine, at_s), at_s)
 
     with HttpServer(address, Served(view, view, view), protection):

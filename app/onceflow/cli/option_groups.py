@@ -97,7 +97,7 @@ def parts_of(text: str, form: str, what: str) -> tuple[str, ...]:
 
 def now_ms() -> int:
     """Return the wall clock in ms."""
-    return int(time.time() * 1000)  # noqa: TID251 - an edge: what people are shown
+    return int(time.time() * 1000)
 
 
 MOMENTS = "now, 2026-01-31T15:00:00Z, milliseconds since 1970, or an age (15m, 2h, 3d)"

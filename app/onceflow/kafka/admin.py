@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, TypeVar
@@ -29,6 +28,7 @@ from confluent_kafka.admin import (
 )
 
 from onceflow import limits
+from onceflow.environment import env
 from onceflow.errors import ConfigError, TopologyError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
@@ -73,9 +73,7 @@ class Admin:
         self._clients = SharedClient(config, self._connection)
         self._is_closed = False
         self.counts: Mapping[str, int] = {}
-        self._executor = concurrent.futures.ThreadPoolExecutor(
-            limits.ADMIN_THREADS, thread_name_prefix="onceflow-admin"
-        )
+        self._executor = env.executor(limits.ADMIN_THREADS, "onceflow-admin")
 
     def close(self) -> None:
         """End the threads; requests under way are given up."""
@@ -132,7 +130,7 @@ class Admin:
                 if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                     raise
                 # The broker that was asked has not heard yet of a topic that was just made.
-                time.sleep(limits.ADMIN_AGAIN_S)
+                env.sleep(limits.ADMIN_AGAIN_S)
                 raise Unreachable(
                     f"describe configs: the brokers report the topic {resource.name} as unknown, "
                     "although it existed or was just created. Nothing was committed. Check "
@@ -156,14 +154,14 @@ class Admin:
         )
 
     def _create(self, client: Any, new: NewTopic, timeout_s: float) -> TopicDescription:
-        deadline = time.monotonic() + timeout_s
+        deadline = env.monotonic() + timeout_s
         asked = client.create_topics([new], operation_timeout=timeout_s, request_timeout=timeout_s)
         try:
             client.answer(asked[new.topic], timeout_s)
         except KafkaException as error:
             if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
                 raise
-        while (left_s := deadline - time.monotonic()) > 0:
+        while (left_s := deadline - env.monotonic()) > 0:
             found = describe_topics(client, [new.topic], max(1.0, left_s)).get(new.topic)
             if found is not None and not found.leaderless:
                 if found.partition_count != new.num_partitions:
@@ -177,7 +175,7 @@ class Admin:
                 partitions = [Partition(new.topic, n) for n in range(found.partition_count)]
                 if self._serves(client, partitions, left_s):
                     return found
-            time.sleep(0.02)
+            env.sleep(0.02)
         raise Unreachable(
             f"topic {new.topic} was created, but some of its partitions have no leader after "
             f"{timeout_s} s. Check that all brokers are running"
@@ -215,15 +213,15 @@ class Admin:
             for future in client.create_partitions(wanted, request_timeout=timeout_s).values():
                 client.answer(future, timeout_s)
         partitions = [Partition(name, n) for name, count in counts.items() for n in range(count)]
-        deadline = time.monotonic() + timeout_s
+        deadline = env.monotonic() + timeout_s
         while not self._serves(client, partitions, timeout_s):
-            if time.monotonic() > deadline:
+            if env.monotonic() > deadline:
                 raise Unreachable(
                     f"partitions were added to {', '.join(less)}, but some have no leader after "
                     f"{timeout_s} s. Check that all brokers are running, then run the command "
                     "again"
                 )
-            time.sleep(limits.ADMIN_AGAIN_S)
+            env.sleep(limits.ADMIN_AGAIN_S)
 
     async def delete_topics(self, names: Iterable[str]) -> None:
         """Delete topics; those that do not exist are fine. For tests and ``reset``."""
@@ -313,13 +311,13 @@ class Admin:
         A client that was refused in an earlier call is replaced first: that refusal explains no
         failure here, and librdkafka may not report the same refusal to its callback again.
         """
-        deadline = time.monotonic() + timeout_s
+        deadline = env.monotonic() + timeout_s
         with self._clients.lent() as client:
             client.poll(0)
             if self._connection.forget_refusal():
                 self._clients.replace(client)
         while True:
-            left_s = max(0.1, deadline - time.monotonic())
+            left_s = max(0.1, deadline - env.monotonic())
             with self._clients.lent() as client:
                 try:
                     answer = question(client, min(left_s, limits.ADMIN_ATTEMPT_S))
@@ -335,7 +333,7 @@ class Admin:
                     return answer
                 self._end(client, doing, failure)
                 self._clients.replace(client)
-                if time.monotonic() >= deadline:
+                if env.monotonic() >= deadline:
                     if isinstance(failure, Unreachable):
                         raise failure
                     raise self._connection.silence(doing, timeout_s) from failure

@@ -14,7 +14,6 @@ offsets, but nobody waits for them.
 from __future__ import annotations
 
 import concurrent.futures
-import time
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
@@ -23,6 +22,7 @@ from typing import NamedTuple
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from onceflow import limits
+from onceflow.environment import env
 from onceflow.errors import DataAtRisk, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig, Hooks, Isolation, reader_config
@@ -83,7 +83,7 @@ class ChangelogReader:
         self._assigned_again = 0
         with classified("changelog reader"):
             settings = reader_config(config, hooks=Hooks(on_error=self._connection))
-            self._consumer = Consumer(settings | {"isolation.level": isolation})
+            self._consumer = env.kafka_client(Consumer, settings | {"isolation.level": isolation})
             self._assign()
 
     def _assign(self) -> None:
@@ -206,12 +206,12 @@ class LogSilent(Unreachable):
 
 def poll_on(reader: ChangelogReader, *, is_followed: bool = False) -> Iterator[list[Run]]:
     """Yield the runs of each poll, up to the high watermarks or for ever. Blocks."""
-    heard_s, left = time.monotonic(), reader.remaining()
+    heard_s, left = env.monotonic(), reader.remaining()
     while left or is_followed:
         runs = reader.poll(limits.RESTORE_POLL_RECORDS, limits.RESTORE_POLL_S)
         if runs or reader.remaining() < left or not left:
-            heard_s = time.monotonic()
-        elif time.monotonic() - heard_s > limits.LOG_SILENCE_S:
+            heard_s = env.monotonic()
+        elif env.monotonic() - heard_s > limits.LOG_SILENCE_S:
             waiting = {
                 p: end for p, end in reader.high_watermarks.items() if reader.position(p) < end
             }
@@ -305,11 +305,11 @@ def next_timestamps(
         "max.partition.fetch.bytes": _FETCH_BYTES,
     }
     found: dict[Partition, int | None] = {}
-    deadline_s = time.monotonic() + timeout_s
-    consumer = Consumer(settings)
+    deadline_s = env.monotonic() + timeout_s
+    consumer = env.kafka_client(Consumer, settings)
     with closing(consumer), classified("read the next records"):
         consumer.assign([TopicPartition(p.topic, p.number, at) for p, at in positions.items()])
-        while len(found) < len(positions) and time.monotonic() < deadline_s:
+        while len(found) < len(positions) and env.monotonic() < deadline_s:
             for message in consumer.consume(_CHUNK, 0.1):
                 _take(message, consumer, found)
             refused = connection.refusal("read the next records")

@@ -16,13 +16,13 @@ from __future__ import annotations
 import logging
 import re
 import socket
-import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException
 
+from onceflow.environment import env
 from onceflow.errors import (
     ConfigError,
     DataAtRisk,
@@ -408,7 +408,7 @@ class Connection:
     def __call__(self, error: KafkaError) -> None:
         """Take one error; librdkafka calls this."""
         self.count += 1
-        self.last_s = time.monotonic()
+        self.last_s = env.monotonic()
         if error.code() != KafkaError._ALL_BROKERS_DOWN or not self._is_refused:
             self.last = error
         if self._then is not None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import logging
 import re
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
@@ -26,6 +25,7 @@ from confluent_kafka.admin import (
     ResourceType,  # pyright: ignore[reportPrivateImportUsage]
 )
 
+from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.kafka.admin import Admin
 from onceflow.kafka.configuration import ClientConfig, Hooks, admin_config, producer_config
@@ -216,16 +216,16 @@ def supported_requests(config: ClientConfig, timeout_s: float) -> dict[int, int]
     logger.propagate = False
     logger.addHandler(heard)
     settings: dict[str, Any] = admin_config(config) | {"debug": "feature", "logger": logger}
-    client: Any = AdminClient(settings)
-    deadline_s = time.monotonic() + timeout_s
+    client: Any = env.kafka_client(AdminClient, settings)
+    deadline_s = env.monotonic() + timeout_s
     # The lines of one answer come together, but are served one by one. The answer is complete when
     # no further line came for a while; a part of it would look like an older broker.
-    known, since_s = 0, time.monotonic()
-    while time.monotonic() < deadline_s:
+    known, since_s = 0, env.monotonic()
+    while env.monotonic() < deadline_s:
         client.poll(0.05)
         if len(heard.versions) > known:
-            known, since_s = len(heard.versions), time.monotonic()
-        if known and time.monotonic() - since_s > _SUPPORT_QUIET_S:
+            known, since_s = len(heard.versions), env.monotonic()
+        if known and env.monotonic() - since_s > _SUPPORT_QUIET_S:
             break
     logger.removeHandler(heard)
     return heard.versions
@@ -293,7 +293,7 @@ class _Probe:
         self._connection = Connection()
         hooks = Hooks(on_error=self._connection)
         settings = producer_config(config, transactional_id, transaction_timeout_ms, hooks=hooks)
-        self._producer = Producer(settings | {"linger.ms": 0})
+        self._producer = env.kafka_client(Producer, settings | {"linger.ms": 0})
         self._timeout_s = timeout_s
         self._took_s: dict[Step, float] = {}
         self._skew_s: float | None = None
@@ -310,14 +310,14 @@ class _Probe:
                 (Step.COMMIT, lambda: producer.commit_transaction(bound_s)),
             ]
         for step, perform in steps:
-            started_s = time.monotonic()
+            started_s = env.monotonic()
             try:
                 perform()
             except KafkaException as error:
                 return self._outcome(step, self._told(error, step))
             except OnceflowError as error:
                 return self._outcome(step, error)
-            self._took_s[step] = time.monotonic() - started_s
+            self._took_s[step] = env.monotonic() - started_s
         return self._outcome(None, None)
 
     def _outcome(self, failed_at: Step | None, error: OnceflowError | None) -> ProbeOutcome:
@@ -332,17 +332,17 @@ class _Probe:
     def _produce(self, topic: str) -> None:
         delivered: list[Any] = []
         self._producer.begin_transaction()
-        sent_s = time.time()  # noqa: TID251 - compared with the broker's clock
-        started_s = time.monotonic()
+        sent_s = env.time()
+        started_s = env.monotonic()
         self._producer.produce(
             topic,
             b"probe",
             partition=0,
             on_delivery=lambda error, message: delivered.append((error, message)),
         )
-        while not delivered and time.monotonic() - started_s < self._timeout_s:
+        while not delivered and env.monotonic() - started_s < self._timeout_s:
             self._producer.poll(0.05)
-        took_s = time.monotonic() - started_s
+        took_s = env.monotonic() - started_s
         if not delivered:
             raise self._connection.silence("probe, produce", self._timeout_s)
         error, message = delivered[0]

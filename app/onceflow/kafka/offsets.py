@@ -36,9 +36,6 @@ Rules of the file:
 from __future__ import annotations
 
 import asyncio
-import secrets
-import threading
-import time
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import closing, contextmanager
 from enum import Enum
@@ -48,6 +45,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
 from onceflow import limits
 from onceflow.decisions.marker import NO_COMMIT_EPOCH, Handover, Marker, parse
+from onceflow.environment import env, token_hex
 from onceflow.errors import DataAtRisk, OnceflowError, Unreachable
 from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition
 from onceflow.kafka.configuration import ClientConfig, Hooks, Isolation, offsets_config
@@ -123,7 +121,7 @@ class CommittedOffsets:
     def __init__(self, config: ClientConfig) -> None:
         self.witness = INTERNAL_WITNESS
         self._config = config
-        self._lock = threading.Lock()
+        self._lock = env.lock()
         self._readers: dict[tuple[str, Stability], _Reader] = {}
 
     def close(self) -> None:
@@ -190,9 +188,9 @@ class CommittedOffsets:
         with self._lent((group, Stability.LATEST)) as reader:
             (witness.commit_note or reader.commit_note)(_Proof(witness).new_note())
         # The commit is asynchronous, and the worker may be about to exit.
-        end_s = time.monotonic() + _REPLACE_S_MAX
-        while stored() == before and time.monotonic() < end_s:
-            time.sleep(limits.OFFSETS_AGAIN_S)
+        end_s = env.monotonic() + _REPLACE_S_MAX
+        while stored() == before and env.monotonic() < end_s:
+            env.sleep(limits.OFFSETS_AGAIN_S)
 
     def _fetch(
         self,
@@ -203,7 +201,7 @@ class CommittedOffsets:
         silence_s: float = 0.0,
     ) -> dict[Partition, Committed]:
         """Read latest or stable offsets as Kafka stores them, including those of witnesses."""
-        question = _Question(group, partitions, time.monotonic())
+        question = _Question(group, partitions, env.monotonic())
         end_s = question.asked_at_s + timeout_s
         silence_end_s = question.asked_at_s + max(timeout_s, silence_s)
         if stable is Stability.LATEST:
@@ -215,7 +213,7 @@ class CommittedOffsets:
             self._repeat(question, Stability.LATEST, silence_end_s - doubt_s / 2)
         # The coordinator answers. If it came back only just now, it answers a fresh stable read.
         try:
-            return self._repeat(question, stable, max(end_s, time.monotonic() + doubt_s / 2))
+            return self._repeat(question, stable, max(end_s, env.monotonic() + doubt_s / 2))
         except Unreachable as silent:
             raise Pending(group, partitions, timeout_s) from silent
 
@@ -223,7 +221,7 @@ class CommittedOffsets:
         self, group: str, partitions: frozenset[Partition], timeout_s: float, silence_s: float
     ) -> dict[Partition, Committed]:
         """Read until the answer has a note that was committed meanwhile."""
-        key, begun_s = (group, Stability.STABLE), time.monotonic()
+        key, begun_s = (group, Stability.STABLE), env.monotonic()
         end_s, proof = begun_s + max(timeout_s, silence_s), _Proof(self.witness)
         while True:
             with self._lent(key) as reader:
@@ -239,14 +237,14 @@ class CommittedOffsets:
                 shown = found.pop(proof.witness.partition).metadata
                 if proof.is_given(shown, reader):
                     return found
-            if time.monotonic() >= end_s:
+            if env.monotonic() >= end_s:
                 raise Unreachable(
                     f"committed offsets of {group}: the broker that responded does not accept "
-                    f"commits (tried for {time.monotonic() - begun_s:.1f} s), so it may no longer "
+                    f"commits (tried for {env.monotonic() - begun_s:.1f} s), so it may no longer "
                     "be the group coordinator. Its response may be stale and was not used; no "
                     "data is lost. Check that the brokers can reach each other"
                 )
-            time.sleep(limits.NOTE_LOOK_S)
+            env.sleep(limits.NOTE_LOOK_S)
 
     def _repeat(
         self, question: _Question, stable: Stability, end_s: float
@@ -255,7 +253,7 @@ class CommittedOffsets:
         key = (question.group, stable)
         attempt_s = limits.OFFSETS_ATTEMPT_S
         with self._lent(key) as reader:
-            while (left_s := end_s - time.monotonic()) > 0:
+            while (left_s := end_s - env.monotonic()) > 0:
                 try:
                     return reader.ask(question.partitions, min(attempt_s, left_s))
                 except KafkaException as error:
@@ -265,10 +263,10 @@ class CommittedOffsets:
                         raise classify(raised, doing) from error
                 # Each attempt at a pending offset goes on inside librdkafka until it is closed.
                 attempt_s *= 2
-                time.sleep(limits.OFFSETS_AGAIN_S)
+                env.sleep(limits.OFFSETS_AGAIN_S)
             # This reader may wait for a former coordinator; the next caller gets a new reader.
             self._retire(key, reader)
-            waited_s = round(time.monotonic() - question.asked_at_s, 1)
+            waited_s = round(env.monotonic() - question.asked_at_s, 1)
             raise reader.connection.silence(f"committed offsets of {question.group}", waited_s)
 
     @contextmanager
@@ -318,15 +316,13 @@ class _Proof:
 
     def is_new_note_due(self) -> bool:
         """Return whether there is no note yet, or the last one seems to be lost."""
-        return time.monotonic() >= self._again_s
+        return env.monotonic() >= self._again_s
 
     def new_note(self) -> TopicPartition:
         """Return another note to be committed."""
         self._again_s = float("inf")
         # Released and without an epoch: a reader fences nobody and commits no sink for it.
-        marker = Marker(
-            Incarnation(secrets.token_hex(8)), NO_COMMIT_EPOCH, released=Handover.RELEASED
-        )
+        marker = Marker(Incarnation(token_hex(8)), NO_COMMIT_EPOCH, released=Handover.RELEASED)
         self._first, self.note = None, marker.encode()
         return TopicPartition(*self.witness.partition, self.witness.offset, self.note)
 
@@ -342,7 +338,7 @@ class _Proof:
         errors = reader.connection.count
         if self._first is None:
             # From here on, as a busy machine may need longer for the first answer alone.
-            self._again_s = time.monotonic() + limits.NOTE_AGAIN_S
+            self._again_s = env.monotonic() + limits.NOTE_AGAIN_S
             self._first = shown, reader, errors
         before, *source = self._first
         return shown != before and source == [reader, errors] and not reader.is_retired
@@ -357,8 +353,8 @@ class _Reader:
         self.is_retired = False
         hooks = Hooks(on_error=self.connection)
         with classified(f"committed offsets of {group}"):
-            self._consumer = Consumer(
-                offsets_config(config, group, _ISOLATION[stable], hooks=hooks)
+            self._consumer = env.kafka_client(
+                Consumer, offsets_config(config, group, _ISOLATION[stable], hooks=hooks)
             )
 
     def ask(self, partitions: frozenset[Partition], timeout_s: float) -> dict[Partition, Committed]:
@@ -429,15 +425,17 @@ def commit_from_outside(
     ]
     connection = Connection()
     doing = f"commit offsets of {group}"
-    deadline_s = time.monotonic() + ADMIN_S_MAX
+    deadline_s = env.monotonic() + ADMIN_S_MAX
     with classified(doing):
         hooks = Hooks(on_error=connection)
-        consumer = Consumer(offsets_config(config, group, "read_committed", hooks=hooks))
+        consumer = env.kafka_client(
+            Consumer, offsets_config(config, group, "read_committed", hooks=hooks)
+        )
     with closing(consumer):
         while not _is_committed(consumer, rows, doing):
-            if time.monotonic() >= deadline_s:
+            if env.monotonic() >= deadline_s:
                 raise connection.silence(doing, ADMIN_S_MAX)
-            time.sleep(ADMIN_AGAIN_S)
+            env.sleep(ADMIN_AGAIN_S)
 
 
 def metadata_of_nobody(config: ClientConfig, group: str) -> object:
@@ -445,7 +443,9 @@ def metadata_of_nobody(config: ClientConfig, group: str) -> object:
 
     Kafka takes them even if the group has members: look for these when the offsets are pending.
     """
-    with closing(Consumer(offsets_config(config, group, "read_committed"))) as consumer:
+    with closing(
+        env.kafka_client(Consumer, offsets_config(config, group, "read_committed"))
+    ) as consumer:
         return consumer.consumer_group_metadata()
 
 

@@ -8,7 +8,6 @@ send and before it has recorded the send, the record is sent again.
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple, cast
@@ -16,6 +15,7 @@ from typing import NamedTuple, cast
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 from confluent_kafka._types import HeadersType
 
+from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.kafka.configuration import ClientConfig, producer_config
 from onceflow.kafka.errors import ProducerFull, classified, classify
@@ -77,15 +77,12 @@ class PlainProducer:
 
     def __init__(self, config: ClientConfig) -> None:
         with classified("producer"):
-            self._producer = Producer(producer_config(config, None))
+            self._producer = env.kafka_client(Producer, producer_config(config, None))
         self._stopping = False
         self._failure: OnceflowError | None = None
         # Filled by whichever thread serves reports, emptied on each loop.
         self._delivered: dict[asyncio.AbstractEventLoop, _Reports] = {}
-        self._thread = threading.Thread(
-            target=keeping_keys(self._main), name="onceflow-plain", daemon=True
-        )
-        self._thread.start()
+        self._thread = env.start_thread(keeping_keys(self._main), "onceflow-plain")
 
     @property
     def queued(self) -> int:

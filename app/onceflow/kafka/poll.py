@@ -35,10 +35,7 @@ Must not decide anything about transactions, and must not import anything above 
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import contextlib
-import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
@@ -54,6 +51,7 @@ from confluent_kafka import (
 )
 
 from onceflow import limits
+from onceflow.environment import Thread, env
 from onceflow.errors import (
     OutcomeUnknown,
     SerializationError,
@@ -82,7 +80,7 @@ def bare(partitions: Iterable[Partition]) -> list[TopicPartition]:
 
 
 def seek(consumer: Consumer, offsets: Mapping[Partition, int]) -> None:
-    deadline = time.monotonic() + limits.SEEK_S_MAX
+    deadline = env.monotonic() + limits.SEEK_S_MAX
     for (topic, number), offset in offsets.items():
         while True:
             try:
@@ -90,13 +88,13 @@ def seek(consumer: Consumer, offsets: Mapping[Partition, int]) -> None:
                 break
             except KafkaException as error:
                 # The partition's fetcher does not run yet; librdkafka calls that a wrong state.
-                if time.monotonic() > deadline:
+                if env.monotonic() > deadline:
                     raise Unreachable(
                         f"cannot seek to offset {offset} in {topic}[{number}]: "
                         f"{error.args[0].str()}. No records were read from this partition; start "
                         "again"
                     ) from error
-                time.sleep(0.002)
+                env.sleep(0.002)
 
 
 def let_deliver(consumer: Consumer, partitions: Iterable[Partition]) -> None:
@@ -182,11 +180,9 @@ class PollThread:
         self._refused = False
         self._commands = Commands()
         self._noted_s = float("-inf")
-        self._thread = threading.Thread(
-            target=keeping_keys(self._main), name="onceflow-poll", daemon=True
-        )
+        self._thread: Thread | None = None
         self._stopping = False
-        self._turned = time.monotonic()
+        self._turned = env.monotonic()
         self.flight = Flight(bounds.flight_records_max, bounds.flight_bytes_max)
         # Present fetch generation of each started partition; set on the loop's side.
         self._generation: dict[Partition, int] = {}
@@ -217,11 +213,11 @@ class PollThread:
     @property
     def heartbeat_age_s(self) -> float:
         """Seconds since the thread last turned its loop. If large, it is stuck: fail the worker."""
-        return time.monotonic() - self._turned
+        return env.monotonic() - self._turned
 
     def start(self) -> None:
         """Start the thread. Nothing is fetched before ``subscribe`` and ``start_at``."""
-        self._thread.start()
+        self._thread = env.start_thread(keeping_keys(self._main), "onceflow-poll")
 
     async def subscribe(self, topics: Iterable[str]) -> None:
         """Join the group with these topics, replacing an earlier subscription."""
@@ -314,7 +310,7 @@ class PollThread:
         The thread does it, because a call from another one waits while this one polls. For a while
         it polls briefly, so that the next such commit need not wait. May come to nothing.
         """
-        self._noted_s = time.monotonic()
+        self._noted_s = env.monotonic()
 
         def act(consumer: Consumer) -> None:
             # Kafka would take a commit with the name and without an id for another process's.
@@ -334,10 +330,10 @@ class PollThread:
         """Leave the group cleanly (``on_revoked`` is called first) and end the thread."""
         self._stopping = True
         self._commands.wake.set()
-        deadline = time.monotonic() + limits.CLOSE_S_MAX
+        deadline = env.monotonic() + limits.CLOSE_S_MAX
         # The loop must go on turning meanwhile: the revocation runs on it.
-        while self._thread.is_alive():
-            if time.monotonic() > deadline:
+        while self._thread is not None and self._thread.is_alive():
+            if env.monotonic() > deadline:
                 raise Unreachable(
                     f"the consumer did not close within {limits.CLOSE_S_MAX} s. Its partitions "
                     "will be reassigned after the session timeout, and no data is lost. Stop the "
@@ -350,7 +346,7 @@ class PollThread:
     def _main(self) -> None:
         """Loop root of the thread: the error that ends it goes to the engine."""
         try:
-            consumer = Consumer(self._settings)
+            consumer = env.kafka_client(Consumer, self._settings)
         except KafkaException as error:
             self._post(self._on_failure, classify(error.args[0], "consumer"))
             self._commands.end()
@@ -381,14 +377,14 @@ class PollThread:
         if not self._is_named:
             return
         is_joining, self._subscribed = bool(self._subscribed), []
-        joined_by = time.monotonic() + _JOIN_S_MAX
+        joined_by = env.monotonic() + _JOIN_S_MAX
         # Unsubscribed while it joins, the client would not leave, and the group keep the member.
-        while is_joining and not consumer.memberid() and time.monotonic() < joined_by:
+        while is_joining and not consumer.memberid() and env.monotonic() < joined_by:
             consumer.consume(1, 0.005)
         consumer.unsubscribe()
-        deadline = time.monotonic() + limits.CLOSE_S_MAX
+        deadline = env.monotonic() + limits.CLOSE_S_MAX
         while consumer.memberid():
-            if time.monotonic() > deadline:
+            if env.monotonic() > deadline:
                 raise Unreachable(
                     f"the consumer could not leave the group within {limits.CLOSE_S_MAX} s. Its "
                     "partitions will be reassigned after the session timeout, and no data is lost"
@@ -434,13 +430,13 @@ class PollThread:
         self.assignment = None
         refused.close()
         self._subscribed = topics
-        time.sleep(JOIN_AGAIN_S)
-        consumer = Consumer(self._settings)
+        env.sleep(JOIN_AGAIN_S)
+        consumer = env.kafka_client(Consumer, self._settings)
         self._join(consumer)
         return consumer
 
     def _turn(self, consumer: Consumer) -> None:
-        self._turned = time.monotonic()
+        self._turned = env.monotonic()
         self._tell_refusal()
         self._commands.carry_out(consumer)
         if self._is_misplaced:
@@ -486,7 +482,7 @@ class PollThread:
 
     def _lasts(self) -> bool:
         """Whether so much has been in flight for so long that partitions are to be paused."""
-        held_s = time.monotonic() - self._held_since
+        held_s = env.monotonic() - self._held_since
         if held_s > self._bounds.hold_s:
             return True
         is_for_others = held_s > self._bounds.hold_others_s
@@ -589,7 +585,7 @@ class PollThread:
                 return
         self._is_name_refused |= is_name_held(error)
         failure = classify(error, where)
-        since_loss_s = time.monotonic() - max(self._session_lost_s, self.connection.last_s)
+        since_loss_s = env.monotonic() - max(self._session_lost_s, self.connection.last_s)
         if is_name_taken(error) and since_loss_s < _LATE_S_MAX:
             self._is_name_refused = True
             failure = Unreachable(
@@ -685,7 +681,7 @@ class PollThread:
     @unmasked()
     def _lost(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         if self._is_named and not consumer.memberid():  # a fenced member keeps its id
-            self._session_lost_s = time.monotonic()
+            self._session_lost_s = env.monotonic()
         self._forget(partitions_of(partitions), self._on_lost, self._bounds.lost_s)
         self._unassign(consumer, partitions)
 
@@ -718,8 +714,8 @@ class PollThread:
         given_up: frozenset[Partition],
     ) -> None:
         future = asyncio.run_coroutine_threadsafe(told, self._loop)
-        done, _ = concurrent.futures.wait([future], timeout=bound_s)
-        if not done:
+        env.wait_for_any([future], bound_s)
+        if not future.done():
             future.cancel()
             if self.on_overdue is not None:
                 self._post(self.on_overdue, given_up)

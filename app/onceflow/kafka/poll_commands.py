@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import threading
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
 from confluent_kafka import Consumer, KafkaException
 
+from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.kafka.errors import classify
 
@@ -33,7 +33,7 @@ class Commands:
     """The commands that wait for the thread."""
 
     def __init__(self) -> None:
-        self.wake = threading.Event()
+        self.wake = env.event()
         self._waiting: deque[Command] = deque()
         self._has_ended = False
 

@@ -26,8 +26,6 @@ the id over by itself.
 
 from __future__ import annotations
 
-import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
@@ -40,6 +38,7 @@ from typing import Any, Final, NamedTuple, Self
 from confluent_kafka import KafkaError, KafkaException, Message, Producer, TopicPartition
 
 from onceflow import limits
+from onceflow.environment import env
 from onceflow.errors import (
     DataAtRisk,
     Fenced,
@@ -129,9 +128,9 @@ class TransactionalProducer:
         own = Hooks(self._connection, hooks.on_statistics, hooks.statistics_interval_ms)
         settings = producer_config(config, transactional_id, transaction_timeout_ms, hooks=own)
         self._logged = OnlyLogged(settings)
-        self._polling = threading.Lock()
+        self._polling = env.lock()
         with classified("producer"):
-            self._producer: Producer | None = Producer(settings)
+            self._producer: Producer | None = env.kafka_client(Producer, settings)
         self._fatal: KafkaError | None = None
         self._errors_at_begin = 0
         refused_bytes = int(settings.get("message.max.bytes", _SMALL_BYTES * 2))
@@ -198,7 +197,7 @@ class TransactionalProducer:
             and len(held) < _HELD_MAX * 2
         ):
             if timestamp_ms is None:
-                timestamp_ms = int(time.time() * 1000)  # noqa: TID251 - what the client would take
+                timestamp_ms = int(env.time() * 1000)
             held.append((topic, value, key, -1, None, None, timestamp_ms or 1))
             if len(held) >= _HELD_MAX:
                 self._hand_over(topic)
@@ -319,7 +318,7 @@ class TransactionalProducer:
 
     def init(self, timeout_s: float) -> None:
         """Take the id over: fences its former owner and ends what that left open."""
-        deadline = time.monotonic() + timeout_s
+        deadline = env.monotonic() + timeout_s
         # The coordinator can be asked for only once the client is connected to a broker that it
         # knows by its number. Otherwise the client tries again half a second later (librdkafka
         # 2.16). The first answer names the brokers; the second one comes from one of them.
@@ -329,14 +328,14 @@ class TransactionalProducer:
         while True:
             try:
                 with unmasked():
-                    self._client.init_transactions(max(0.1, deadline - time.monotonic()))
+                    self._client.init_transactions(max(0.1, deadline - env.monotonic()))
             except KafkaException as error:
                 refused = self._connection.refusal("init")
                 if refused is not None:
                     raise refused from error
                 if kind_of(error.args[0]) is not Unreachable:
                     raise self._classified(error, "init") from error
-                if time.monotonic() >= deadline:
+                if env.monotonic() >= deadline:
                     raise self._connection.silence("init", timeout_s) from error
             else:
                 return
@@ -347,9 +346,9 @@ class TransactionalProducer:
         Raises:
             Fenced, OutcomeUnknown: the producer is spent.
         """
-        deadline = time.monotonic() + timeout_s
+        deadline = env.monotonic() + timeout_s
         while True:
-            left_s = deadline - time.monotonic()
+            left_s = deadline - env.monotonic()
             try:
                 self._held_sent()
                 with unmasked():
@@ -483,14 +482,14 @@ class TransactionalProducer:
     def _end(
         self, end: Callable[[float], None], timeout_s: float, success: EndOutcome
     ) -> EndResult:
-        started = time.monotonic()
+        started = env.monotonic()
         failure: KafkaError | None = None
         try:
             with unmasked():
                 end(timeout_s)
         except KafkaException as error:
             failure = error.args[0]
-        elapsed_s = time.monotonic() - started
+        elapsed_s = env.monotonic() - started
         # Serves the error callbacks of what happened meanwhile.
         self.poll()
         disturbed = (
@@ -523,9 +522,9 @@ class TransactionalProducer:
 
     def _settle(self, bound_s: float) -> None:
         """Send what is queued until nothing moves any more or the bound is over."""
-        deadline = time.monotonic() + bound_s
+        deadline = env.monotonic() + bound_s
         left = self.queued
-        while left and time.monotonic() < deadline:
+        while left and env.monotonic() < deadline:
             before = left
             try:
                 is_held_back = self._failure() is not None

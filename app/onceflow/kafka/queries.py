@@ -11,13 +11,11 @@ process. And requests under way in a dropped client may never be answered.
 from __future__ import annotations
 
 import concurrent.futures
-import threading
-import time
 from collections import Counter
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any, Self, cast
 
 from confluent_kafka import (
     OFFSET_INVALID,
@@ -33,6 +31,7 @@ from confluent_kafka.admin import (
 )
 
 from onceflow import limits
+from onceflow.environment import env
 from onceflow.errors import Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig, Hooks, admin_config
@@ -42,15 +41,26 @@ _FIRST_STEP_S = 0.5
 """First bound of a blocking question, doubled each time. A closed client is left within it."""
 
 
-class Client(AdminClient):
-    """A client that can be given up while others wait for its answers. Its answers have no types.
+class Client:
+    """An `AdminClient` that can be abandoned while other threads wait for its responses.
 
-    ``with`` ends it; nobody else may be using it then.
+    It has all methods of `AdminClient`, without types. ``with`` ends it; no other thread may be
+    using it then.
     """
 
     def __init__(self, config: dict[str, Any]) -> None:
-        super().__init__(config)
+        self._client: Any = env.kafka_client(AdminClient, config)
         self._given_up: concurrent.futures.Future[None] = concurrent.futures.Future()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._client, name)
+
+    def __enter__(self) -> Self:
+        self._client.__enter__()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._client.__exit__(*error)
 
     def give_up(self) -> None:
         """Let all who wait for an answer go on without it."""
@@ -58,10 +68,8 @@ class Client(AdminClient):
 
     def answer(self, future: Any, timeout_s: float) -> Any:
         """Return the answer to a request, or raise the reason why there is none."""
-        waited = concurrent.futures.wait(
-            [future, self._given_up], timeout_s + limits.ADMIN_LATE_S, "FIRST_COMPLETED"
-        )
-        if future not in waited.done:
+        env.wait_for_any([future, self._given_up], timeout_s + limits.ADMIN_LATE_S)
+        if not future.done():
             raise concurrent.futures.TimeoutError
         return future.result()
 
@@ -71,10 +79,10 @@ class Client(AdminClient):
         ``describe_cluster()`` would ask for no topic. If the brokers know of no living broker then,
         as while the only one is fenced after a pause, librdkafka 2.16 aborts the process.
         """
-        deadline, step_s = time.monotonic() + timeout_s, _FIRST_STEP_S
+        deadline, step_s = env.monotonic() + timeout_s, _FIRST_STEP_S
         asked = {} if topic is None else {"topic": topic}
         while True:
-            left_s = max(0.1, deadline - time.monotonic())
+            left_s = max(0.1, deadline - env.monotonic())
             try:
                 return self.list_topics(**asked, timeout=min(step_s, left_s))
             except KafkaException as error:
@@ -96,7 +104,7 @@ class SharedClient:
     def __init__(self, config: ClientConfig, connection: Connection) -> None:
         self._config = config
         self._connection = connection
-        self._lock = threading.Lock()
+        self._lock = env.lock()
         self._users: Counter[Client] = Counter()
         self._current: Client | None = admin_client(config, connection)
 
@@ -221,24 +229,24 @@ def list_offsets(
 
     With read_committed the latest offset is the last stable one, below every open transaction.
     """
-    deadline = time.monotonic() + timeout_s
+    deadline = env.monotonic() + timeout_s
     names = sorted({p.topic for p in specs})
     while True:
-        left_s = max(0.1, deadline - time.monotonic())
+        left_s = max(0.1, deadline - env.monotonic())
         try:
             # librdkafka looks for leaders first. In a client that has no connection yet it may do
             # nothing for three seconds then; this question is answered as soon as there is one.
             describe_topics(client, names, left_s)
             return _list_offsets_once(client, specs, left_s, isolation)
         except KafkaException as error:
-            if time.monotonic() + _RETRY_S > deadline or not _is_passing(
+            if env.monotonic() + _RETRY_S > deadline or not _is_passing(
                 client, error.args[0], specs, left_s
             ):
                 raise
         except Unreachable:
-            if time.monotonic() + _RETRY_S > deadline:
+            if env.monotonic() + _RETRY_S > deadline:
                 raise
-        time.sleep(_RETRY_S)
+        env.sleep(_RETRY_S)
 
 
 def _list_offsets_once(

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import queue
-import threading
+from collections import deque
 from collections.abc import Callable
 from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import ParamSpec, TypeVar, cast
 
+from onceflow.environment import env
 from onceflow.errors import OutcomeUnknown
 from onceflow.observe.logs import keeping_keys
 
@@ -40,10 +40,10 @@ class CallThread:
     """One daemon thread that runs calls one after another."""
 
     def __init__(self, name: str = "onceflow-transactions") -> None:
-        self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
+        self._jobs: deque[_Job | None] = deque()
+        self._submitted = env.event()
         self._stuck_in: str | None = None
-        self._thread = threading.Thread(target=keeping_keys(self._main), name=name, daemon=True)
-        self._thread.start()
+        self._thread = env.start_thread(keeping_keys(self._main), name)
 
     async def run(self, call: Callable[..., T], *args: object, timeout_s: float) -> T:
         """Run ``call(*args)`` on the thread; return its result, or raise its error.
@@ -58,7 +58,7 @@ class CallThread:
         if self._stuck_in is not None:
             raise self._stuck(self._stuck_in)
         job = _Job(lambda: call(*args))
-        self._jobs.put(job)
+        self._submit(job)
         answer = asyncio.wrap_future(job.answer)
         try:
             done, _ = await asyncio.wait({answer}, timeout=timeout_s)
@@ -74,7 +74,17 @@ class CallThread:
 
     def stop(self) -> None:
         """Let the thread end after the calls that it already has; does not wait for it."""
-        self._jobs.put(None)
+        self._submit(None)
+
+    def _submit(self, job: _Job | None) -> None:
+        self._jobs.append(job)
+        self._submitted.set()
+
+    def _next_job(self) -> _Job | None:
+        while not self._jobs:
+            self._submitted.wait()
+            self._submitted.clear()
+        return self._jobs.popleft()
 
     @staticmethod
     def _stuck(where: str) -> OutcomeUnknown:
@@ -87,7 +97,7 @@ class CallThread:
 
     def _main(self) -> None:
         """Loop root of the thread: the error of a call goes to its caller."""
-        while (job := self._jobs.get()) is not None:
+        while (job := self._next_job()) is not None:
             if not job.answer.set_running_or_notify_cancel():
                 continue
             try:

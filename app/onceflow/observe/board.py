@@ -11,12 +11,12 @@ Must never import an engine, and nothing here makes requests.
 from __future__ import annotations
 
 import shlex
-import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Generic, Literal, TypeVar, cast
 
+from onceflow.environment import env
 from onceflow.limits import PAGE_EPOCHS_KEPT, PAGE_ROWS_MAX, PAGE_TEXT_CHARS_MAX
 from onceflow.observe.health import Health
 from onceflow.observe.redaction import redact_text
@@ -450,9 +450,9 @@ class _Restoring:
 class WorkerBoard:
     """The board of one worker. ``document`` may be called from any thread, the rest by its loop."""
 
-    def __init__(self, health: Health, *, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, health: Health, *, clock: Callable[[], float] | None = None) -> None:
         self._health = health
-        self._clock = clock
+        self._clock = clock = clock or env.monotonic
         self._started_s = clock()
         self._identity = Identity()
         self._topology = Diagram()

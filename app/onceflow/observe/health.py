@@ -9,13 +9,12 @@ The engine reports from its threads; the HTTP thread asks. Must not import anyth
 
 from __future__ import annotations
 
-import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from onceflow.environment import env
 from onceflow.ids import TaskId
 from onceflow.observe.redaction import redact_text
 from onceflow.texts import message_of
@@ -133,14 +132,14 @@ class Health:
         *,
         poll_bound_s: float = POLL_BOUND_S,
         loop_bound_s: float = LOOP_BOUND_S,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] | None = None,
     ) -> None:
         """Start with both heartbeats fresh, so that a start gets the whole bound as patience."""
-        self._clock = clock
+        self._clock = clock = clock or env.monotonic
         self._bounds_s = {Heartbeat.POLL: poll_bound_s, Heartbeat.LOOP: loop_bound_s}
         begun_s = clock()
         self._beats_s = dict.fromkeys(Heartbeat, begun_s)
-        self._lock = threading.Lock()
+        self._lock = env.lock()
         self._facts = _Facts()
 
     def beat(self, source: Heartbeat) -> None:

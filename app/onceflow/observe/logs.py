@@ -28,6 +28,7 @@ from pathlib import Path
 from textwrap import indent
 from typing import Any, Final, NamedTuple, TextIO, cast
 
+from onceflow.environment import env
 from onceflow.observe.events import LogEvent
 from onceflow.observe.redaction import HIDDEN, is_secret, redact
 from onceflow.texts import json_of, on_one_line, readable
@@ -276,7 +277,11 @@ def bound(*, task: str | None = None, commit_epoch: int | None = None) -> Genera
 def announce(sentence: str) -> None:
     """Show people a sentence, whatever the level; if lines are JSON, events say the same."""
     if _screen is not None:
-        print(f"{clock(datetime.now(UTC))}  {on_one_line(sentence)}", file=_screen, flush=True)
+        print(
+            f"{clock(datetime.fromtimestamp(env.time(), UTC))}  {on_one_line(sentence)}",
+            file=_screen,
+            flush=True,
+        )
 
 
 def configure(

@@ -8,7 +8,6 @@ fields of ``MemberDocument`` are an interface (``/status.json``).
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from enum import StrEnum
@@ -24,6 +23,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
+from onceflow.environment import env
 from onceflow.limits import PAGE_ROWS_MAX
 from onceflow.observe.board import DOCUMENT_FORMAT, InDoubtRow, MemberRow, Rows
 from onceflow.observe.catalogue import (
@@ -168,10 +168,10 @@ class MemberView:
         identity: MemberIdentity,
         *,
         max_lag_entries: int,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] | None = None,
     ) -> None:
         self.identity = identity
-        self._clock = clock
+        self._clock = clock = clock or env.monotonic
         self._max_lag_entries = max_lag_entries
         self._facts: MemberFacts | None = None
         self._changes: tuple[LeaderChange, ...] = ()

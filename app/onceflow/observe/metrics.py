@@ -16,8 +16,6 @@ compute at the scrape (https://prometheus.github.io/client_python/multiprocess/)
 
 from __future__ import annotations
 
-import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
@@ -33,6 +31,7 @@ from prometheus_client import (
 )
 from prometheus_client.registry import Collector
 
+from onceflow.environment import env
 from onceflow.limits import GATE_WINDOW_S, METRIC_SERIES_MAX
 from onceflow.observe import catalogue
 from onceflow.observe.catalogue import MetricKind, MetricSpec, RebalanceKind, TransactionOutcome
@@ -108,7 +107,7 @@ class _GateWindow:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._lock = threading.Lock()
+        self._lock = env.lock()
         self._begun_s = clock()
         self._closings: deque[tuple[float, float]] = deque()
 
@@ -151,8 +150,8 @@ class _WithoutCreated(Collector):
 class WorkerMetrics:
     """Everything that a worker measures."""
 
-    def __init__(self, *, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock = clock
+    def __init__(self, *, clock: Callable[[], float] | None = None) -> None:
+        self._clock = clock = clock or env.monotonic
         self._gate = _GateWindow(clock)
         self._opened_s: float | None = None
         self._registry = CollectorRegistry()

@@ -9,16 +9,14 @@ atomic.
 
 from __future__ import annotations
 
-import secrets
-import threading
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
 from onceflow.columns.parquetrows import schema_of
 from onceflow.elsewhere import named
+from onceflow.environment import Thread, env, token_hex
 from onceflow.errors import ConfigError, DataAtRisk, ParticipantUnavailable, Unreachable
 from onceflow.ids import BranchId, Incarnation
 from onceflow.limits import FILES_LOOK_S
@@ -140,9 +138,7 @@ class Files(Participant):
         place = settle(self._directory, self._location, host_identity())
         root = self._directory / ".onceflow" / scope.scope / self.name
         branches = BranchStore(root)
-        roller = Roller(
-            self._directory, root, self._limits, secrets.token_hex(8), branches, self.name
-        )
+        roller = Roller(self._directory, root, self._limits, token_hex(8), branches, self.name)
         try:
             branches.make()
             roller.make()
@@ -243,21 +239,20 @@ class _Opened:
         self.place = place
         self.branches = branches
         self.roller = roller
-        self._thread: threading.Thread | None = None
-        self._stopping = threading.Event()
+        self._thread: Thread | None = None
+        self._stopping = env.event()
         self._trouble: Exception | None = None
 
     def start(self) -> None:
         """Start the thread that rolls by the clock, unless it runs already."""
         if self._thread is None:
             self._stopping.clear()
-            self._thread = threading.Thread(target=self._run, name="onceflow-files", daemon=True)
-            self._thread.start()
+            self._thread = env.start_thread(self._run, "onceflow-files")
 
     def _run(self) -> None:
         while not self._stopping.wait(FILES_LOOK_S):
             try:
-                self.roller.turn(datetime.now(UTC).timestamp())
+                self.roller.turn(env.time())
             except Exception as error:  # noqa: BLE001 - the next prepare raises it
                 self._trouble = error
             else:
@@ -286,7 +281,7 @@ class _Opened:
         self._thread.join()
         self._thread = None
         try:
-            self.roller.roll_rest(datetime.now(UTC).timestamp())
+            self.roller.roll_rest(env.time())
         except (OSError, DataAtRisk):
             return  # the rows are committed and wait; the next worker finds them
 

@@ -35,8 +35,6 @@ from __future__ import annotations
 
 import os
 import re
-import secrets
-import socket
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from enum import StrEnum
@@ -45,6 +43,7 @@ from typing import Final
 
 import msgspec
 
+from onceflow.environment import env, token_hex
 from onceflow.errors import ConfigError, ParticipantUnavailable, Superseded, Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import FILES_MOVES_MAX
@@ -94,7 +93,7 @@ def write_durably(path: Path, chunks: Iterable[bytes]) -> None:
 def replace_durably(path: Path, content: bytes) -> None:
     """Write a small file so that a reader sees the old content or the new one, never a part."""
     # Two processes may write the same file, so each has a temporary file of its own.
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    temporary = path.with_name(f".{path.name}.{token_hex(4)}")
     write_durably(temporary, [content])
     temporary.rename(path)
     sync_directory(path.parent)
@@ -131,9 +130,9 @@ class SinkDirectory(msgspec.Struct, frozen=True):
 def host_identity() -> str:
     """Return what identifies this host: its machine id, or its name if it has none."""
     try:
-        return _MACHINE_ID.read_text(encoding="ascii").strip() or socket.gethostname()
+        return _MACHINE_ID.read_text(encoding="ascii").strip() or env.hostname()
     except FileNotFoundError:
-        return socket.gethostname()
+        return env.hostname()
 
 
 def settle(directory: Path, location: Location, host: str) -> SinkDirectory:
@@ -142,7 +141,7 @@ def settle(directory: Path, location: Location, host: str) -> SinkDirectory:
     try:
         make_directory(hidden)
         _probe(hidden)
-        place = _noted(hidden / "place.json", SinkDirectory(secrets.token_hex(8), location, host))
+        place = _noted(hidden / "place.json", SinkDirectory(token_hex(8), location, host))
     except (PermissionError, NotADirectoryError, FileExistsError) as error:
         raise ConfigError(
             f"the file sink cannot use the directory {directory}: {error}. No records were "
@@ -175,7 +174,7 @@ def settle(directory: Path, location: Location, host: str) -> SinkDirectory:
 
 def _probe(hidden: Path) -> None:
     """Try what the sink needs: a synced file, a move of a directory, and one that must fail."""
-    token = secrets.token_hex(8)
+    token = token_hex(8)
     before, after = hidden / f"probe.{token}", hidden / f"probe.{token}.moved"
     before.mkdir()
     try:
@@ -334,7 +333,7 @@ class BranchStore:
             try:
                 os.close(os.open(home, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o644))
             except FileExistsError:
-                target = self._raised / f"{incarnation}.{secrets.token_hex(4)}"
+                target = self._raised / f"{incarnation}.{token_hex(4)}"
                 try:
                     # The slash lets the move fail on a file, which has closed it already.
                     os.rename(f"{home}/", target)  # noqa: PTH104 - Path drops the slash

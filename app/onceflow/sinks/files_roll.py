@@ -26,8 +26,6 @@ incarnations may begin with an underscore, and readers skip such files.
 from __future__ import annotations
 
 import os
-import threading
-import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,6 +33,7 @@ from typing import Final
 
 import msgspec
 
+from onceflow.environment import env
 from onceflow.errors import DataAtRisk
 from onceflow.ids import BranchId, Incarnation
 from onceflow.limits import FILES_ADOPT_S, FILES_LOOK_S
@@ -113,7 +112,7 @@ class Roller:
         self._touched_ns: dict[str, int] = {}
         self._life_s = 0.0
         self._footers: dict[str, Footer] = {}
-        self._lock = threading.Lock()
+        self._lock = env.lock()
 
     def make(self) -> None:
         make_directory(self._rolling)
@@ -335,7 +334,7 @@ class Roller:
 
     def _show_life(self, home: Path) -> None:
         """Touch a roll that takes long, so that no other worker takes it; raise if one has."""
-        at_s = time.monotonic()
+        at_s = env.monotonic()
         if at_s - self._life_s >= FILES_LOOK_S:
             os.utime(home)
             self._life_s = at_s

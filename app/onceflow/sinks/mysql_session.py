@@ -10,7 +10,6 @@ Imports PyMySQL, as only the modules of this sink do. Must never import Faust.
 from __future__ import annotations
 
 import ssl
-import time
 from pathlib import Path
 from typing import Any, ClassVar, Final, cast
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -19,6 +18,7 @@ import pymysql
 from pymysql.constants import ER
 
 from onceflow import limits
+from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.observe.redaction import has_cut_login, without_quotes
 from onceflow.sinks.sql_session import ErrorMeanings, SqlSession
@@ -262,7 +262,7 @@ class DbSession(SqlSession[MySQLError]):
                 )
             else:
                 self.end_holder(lock)
-                time.sleep(limits.PARTICIPANT_AGAIN_S)
+                env.sleep(limits.PARTICIPANT_AGAIN_S)
 
     def end_holder(self, lock: str) -> bool:
         """End the connection that holds a named lock, unless it is this one.

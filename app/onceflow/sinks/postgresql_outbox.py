@@ -8,12 +8,12 @@ write and its commit loses its session, so that its successor does not wait for 
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, cast
 
 import psycopg
 
+from onceflow.environment import token_hex
 from onceflow.errors import LaterVersion, ParticipantUnavailable, RowsRefused, SerializationError
 from onceflow.limits import FINISH_S_MAX, PREPARE_S_MAX
 from onceflow.sinks.gid import Scope
@@ -113,7 +113,7 @@ class PostgreSQLOutbox(SqlOutbox):
     def _identity(self) -> str:
         target = self._target_table
         self._session.change(
-            f"INSERT INTO {target} VALUES (1, %s) ON CONFLICT DO NOTHING", [secrets.token_hex(8)]
+            f"INSERT INTO {target} VALUES (1, %s) ON CONFLICT DO NOTHING", [token_hex(8)]
         )
         [(identity,)] = self._session.execute(
             f"SELECT identity FROM {target} WHERE only_row = %s", [1]

@@ -10,13 +10,13 @@ Imports psycopg, as only the modules of this sink do. Must never import Faust.
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Generator, Sequence
 from typing import Any, Final, TypeAlias, TypeVar
 
 import psycopg
 from psycopg import conninfo, pq
 
+from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.limits import CONNECT_S_MAX
 from onceflow.observe.redaction import has_cut_login, without_quotes
@@ -94,7 +94,7 @@ class _Bounded(psycopg.Connection[tuple[Any, ...]]):
             wanted = next(gen)
             while True:
                 ready = yield wanted
-                if time.monotonic() > self.deadline:
+                if env.monotonic() > self.deadline:
                     self.pgconn.finish()
                     raise DeadlinePassed("the server did not respond before the timeout")
                 wanted = gen.send(ready)

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import json
 import re
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -27,6 +26,7 @@ import msgspec
 from onceflow.columns.arrow import is_columnar
 from onceflow.columns.models import members_of, plain_inside
 from onceflow.columns.parquetrows import rows_of_columns
+from onceflow.environment import env
 from onceflow.errors import ConfigError, SerializationError
 from onceflow.sinks.participant import EncodedRows
 
@@ -257,10 +257,10 @@ def refusals(
         is_of_columns: returns whether a reason holds for all rows with the same columns, as when
             the table lacks one. These rows are then not tried.
     """
-    until_s = time.monotonic() + REFUSED_S_MAX
+    until_s = env.monotonic() + REFUSED_S_MAX
     left = list(enumerate(rows))
     at, step = 0, len(left)
-    while at < len(left) and time.monotonic() < until_s:
+    while at < len(left) and env.monotonic() < until_s:
         step = min(step, len(left) - at)
         refused = write([row for _, row in left[at : at + step]])
         if refused is None:

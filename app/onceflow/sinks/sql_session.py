@@ -7,12 +7,12 @@ in a transaction that is rolled back. The subclass for a driver knows what each 
 
 from __future__ import annotations
 
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from onceflow.environment import env
 from onceflow.errors import ConfigError, ParticipantUnavailable, RowsRefused, Unreachable
 from onceflow.limits import PARTICIPANT_AGAIN_S, PARTICIPANT_AGAIN_S_MAX, SINK_OPEN_S_MAX
 from onceflow.sinks.participant import EncodedRows
@@ -69,13 +69,13 @@ class SqlSession(ABC, Generic[E]):
     @contextmanager
     def bounded(self, seconds: float) -> Generator[None]:
         """Let every call within end after so many seconds altogether."""
-        self._deadline_s = time.monotonic() + seconds
+        self._deadline_s = env.monotonic() + seconds
         yield
 
     @property
     def remaining_s(self) -> float:
         """Return how many seconds of the bound are left."""
-        return self._deadline_s - time.monotonic()
+        return self._deadline_s - env.monotonic()
 
     @contextmanager
     def opening(self, table: str) -> Generator[None]:
@@ -127,7 +127,7 @@ class SqlSession(ABC, Generic[E]):
                 left = error if self.remaining_s <= pause_s else self._left_of(error, again)
                 if left is not None:
                     raise self.unavailable(left) from left
-            time.sleep(pause_s)
+            env.sleep(pause_s)
             pause_s = min(2 * pause_s, PARTICIPANT_AGAIN_S_MAX)
 
     def _left_of(self, error: E, again: Callable[[E], bool]) -> E | None:

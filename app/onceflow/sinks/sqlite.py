@@ -17,8 +17,6 @@ from __future__ import annotations
 import math
 import os
 import re
-import secrets
-import socket
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
@@ -26,7 +24,6 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path
-from time import monotonic, sleep
 from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 
@@ -34,6 +31,7 @@ import msgspec
 
 from onceflow.columns.models import plain_inside
 from onceflow.columns.scalars import plain_scalar
+from onceflow.environment import env, token_hex
 from onceflow.errors import (
     ConfigError,
     LaterVersion,
@@ -298,7 +296,7 @@ class SQLite(SqlOutbox):
             name=name,
             on_error=on_error,
         )
-        self.where = f"{path} on {socket.gethostname()} (not accessible to workers on other hosts)"
+        self.where = f"{path} on {env.hostname()} (not accessible to workers on other hosts)"
         self._path = Path(path)
         self.system = f"SQLite {self._path.name}"
         self._connection: sqlite3.Connection | None = None
@@ -334,16 +332,16 @@ class SQLite(SqlOutbox):
 
     def _insist_on_opening(self) -> list[SqliteColumn]:
         """Open the file; repeat if it is locked: SQLite does not wait for a switch to WAL mode."""
-        deadline_s = monotonic() + SINK_OPEN_S_MAX
+        deadline_s = env.monotonic() + SINK_OPEN_S_MAX
         while True:
             try:
                 return self._opened(self._connected())
             except sqlite3.OperationalError as error:
                 is_busy = error.sqlite_errorcode in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}
                 self.close()
-                if not is_busy or monotonic() > deadline_s:
+                if not is_busy or env.monotonic() > deadline_s:
                     raise
-            sleep(PARTICIPANT_AGAIN_S)
+            env.sleep(PARTICIPANT_AGAIN_S)
 
     def _opened(self, connection: sqlite3.Connection) -> list[SqliteColumn]:
         """Make missing tables, and check the user's table."""
@@ -365,9 +363,7 @@ class SQLite(SqlOutbox):
         connection.execute("BEGIN IMMEDIATE")
         for statement in _TABLES.split(";"):
             connection.execute(statement)
-        connection.execute(
-            "INSERT OR IGNORE INTO onceflow_target VALUES (1, ?)", (secrets.token_hex(8),)
-        )
+        connection.execute("INSERT OR IGNORE INTO onceflow_target VALUES (1, ?)", (token_hex(8),))
         if self._create_table is not None:
             columns = definitions(self._create_table, self._key)
             connection.execute(f"CREATE TABLE IF NOT EXISTS {identifier(self._table)} ({columns})")

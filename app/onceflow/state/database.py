@@ -27,8 +27,7 @@ import traceback
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
 from pathlib import Path
-from threading import Lock
-from time import monotonic, sleep
+from time import monotonic, sleep  # noqa: TID251 - RocksDB's own threads run in real time
 from typing import Any, Final, NoReturn, TypeVar, cast
 
 from rocksdict import (
@@ -44,6 +43,7 @@ from rocksdict import (
 )
 
 from onceflow import limits
+from onceflow.environment import env
 from onceflow.errors import (
     ConfigError,
     InvariantViolation,
@@ -198,7 +198,7 @@ class MemoryBudget:
         self._stores: Final[dict[Callable[[], None], Callable[[int], None]]] = {}
         """Per open store the function that flushes it, and the one that does so if rows are old."""
         self._looked_ms: int | None = None
-        self._registry_lock: Final = Lock()
+        self._registry_lock: Final = env.lock()
         """Stores are added on the event loop and removed on the thread that closes them, while a
         restoring thread iterates over all of them."""
 
@@ -301,6 +301,12 @@ _TABLE_PREFIX = "table."
 _FLUSH_STEP_S = 0.001
 """Pause between checks of a flush; a small flush takes some milliseconds."""
 
+_BACKGROUND_WORK = (
+    *("num-immutable-mem-table", "num-running-flushes"),
+    *("compaction-pending", "num-running-compactions"),
+)
+"""Properties of a column family that are 0 while RocksDB's threads have nothing to do."""
+
 _Value = TypeVar("_Value")
 
 
@@ -335,6 +341,8 @@ class Database:
             table = _table_of(name)
             self.families[table] = self._rdict.get_column_family(name)
             self.handles[table] = self._rdict.get_column_family_handle(name)
+        self.is_open = True
+        env.register_database(self)
 
     def metadata_rows(self) -> list[tuple[bytes, bytes]]:
         """All rows of the metadata family."""
@@ -356,6 +364,16 @@ class Database:
         while self._is_unflushed() and monotonic() < until_s:
             sleep(_FLUSH_STEP_S)
 
+    def wait_idle(self) -> None:
+        """Wait until no flush or compaction is pending, so that the files do not change."""
+        until_s = monotonic() + limits.STORE_CLOSE_S_MAX
+        while self.is_open and self._is_busy() and monotonic() < until_s:
+            sleep(_FLUSH_STEP_S)
+
+    def _is_busy(self) -> bool:
+        families = [self._rdict, *self.families.values()]
+        return any(_number(family, name) for family in families for name in _BACKGROUND_WORK)
+
     def _is_unflushed(self) -> bool:
         # The write that started the flush is itself in the metadata's next memtable.
         waiting = [_number(self._rdict, "num-immutable-mem-table")]
@@ -366,6 +384,7 @@ class Database:
 
     def close(self) -> None:
         """Close; what is not flushed is flushed family by family. Idempotent."""
+        self.is_open = False
         self.handles.clear()
         for family in self.families.values():
             family.close()

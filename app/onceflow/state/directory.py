@@ -32,7 +32,6 @@ only after RocksDB has let go of them.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 from collections.abc import Generator, Iterable, Mapping, Sequence
@@ -45,6 +44,7 @@ from typing import Final, NamedTuple, cast
 
 import orjson
 
+from onceflow.environment import env
 from onceflow.errors import ConfigError, StorageFailed, TaskCorrupted
 from onceflow.limits import STORE_CLOCK_SKEW_MS
 from onceflow.state.database import Database, MemoryBudget, locked
@@ -332,7 +332,7 @@ class StoreDirectory:
             )
         marker_fd = os.open(marker, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
-            fcntl.flock(marker_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            env.lock_file(marker_fd)
         except BlockingIOError as error:
             os.close(marker_fd)
             raise locked(self.path, f"{MARKER_NAME} is locked") from error

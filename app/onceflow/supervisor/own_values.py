@@ -25,7 +25,7 @@ _TIME: Final = "reads the clock"
 _ASKING: Final[dict[object, str]] = {
     os.urandom: _DRAWS,
     os.getpid: "reads the process id",
-    time.time: _TIME,  # noqa: TID251 - it is not called here
+    time.time: _TIME,
     **dict.fromkeys([time.time_ns, time.monotonic, time.monotonic_ns], _TIME),
     **dict.fromkeys([time.perf_counter, time.perf_counter_ns], _TIME),
     **dict.fromkeys([time.localtime, time.gmtime, time.ctime, time.strftime], _TIME),

@@ -158,7 +158,7 @@ class MemoryLog:
 
     def now_ms(self) -> int:
         """Return the time of the test, in ms since 1970; brokers would use it for timestamps."""
-        return int(time.time() * 1000) + self.ahead_ms  # noqa: TID251 - an edge
+        return int(time.time() * 1000) + self.ahead_ms
 
     def records(self, topic: str) -> list[Record]:
         """Return the records of a topic, partition by partition."""

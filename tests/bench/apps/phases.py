@@ -28,7 +28,7 @@ def write_phases(app):
     def on_epoch(ended):
         phases = {**ended.phases, "closed": ended.closed_s, "gc": collected["s"]}
         collected["s"] = 0.0
-        file.write(orjson.dumps({"at": time.time(), **phases}) + b"\n")  # noqa: TID251
+        file.write(orjson.dumps({"at": time.time(), **phases}) + b"\n")
 
     gc.callbacks.append(on_collection)
     board = runtime_of(app).board

@@ -14,7 +14,6 @@ from contextvars import ContextVar
 from functools import cached_property
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, cast
-from uuid import uuid4
 
 import faust
 from faust.agents import agent as faust_agent
@@ -41,6 +40,7 @@ from onceflow.engine.records.event import (
 from onceflow.engine.records.sender import Sender
 from onceflow.engine.records.undo_scope import with_savepoints
 from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.environment import random_uuid
 from onceflow.errors import ConfigError, OutsideRecord, ProcessingError, SerializationError
 from onceflow.observe.events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -528,7 +528,7 @@ class Agent(faust.Agent):
             # A separate topic: replies behind one of an open transaction could not be read.
             reply_to = reply_to or f"{self.app.conf.reply_to}-outside"
         reply_to = self._get_strtopic(reply_to or self.app.conf.reply_to)
-        promise = ReplyPromise(reply_to, correlation_id or str(uuid4()))
+        promise = ReplyPromise(reply_to, correlation_id or str(random_uuid()))
         await replies.add(promise.correlation_id, promise)
         if delivery != "exactly_once":
             headers = [*_pairs(headers), (DELIVERY_HEADER, delivery)]
@@ -571,7 +571,7 @@ class Agent(faust.Agent):
         if reply_to is None:
             message = "Missing reply_to argument"
             raise TypeError(message)
-        promise = ReplyPromise(self._get_strtopic(reply_to), correlation_id or str(uuid4()))
+        promise = ReplyPromise(self._get_strtopic(reply_to), correlation_id or str(random_uuid()))
         await self._request(promise, key, value, partition, timestamp, headers)
         return promise
 

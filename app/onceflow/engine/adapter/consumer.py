@@ -29,6 +29,7 @@ from onceflow.engine.runtime.ended import Crashed
 from onceflow.engine.runtime.runtime import Runtime, runtime_of
 from onceflow.engine.tables.global_table import GlobalReads
 from onceflow.engine.tables.join_table import JoinTable
+from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import Admin
@@ -210,7 +211,7 @@ class Consumer(FaustConsumer):
         if self.runtime.inbox.is_running and ending.is_cut_short:
             with _leaving_by_its_code(self.runtime):
                 await ending.reached()
-            signal.raise_signal(signal.SIGTERM)
+            env.signal_self(signal.SIGTERM)
 
     @Service.task
     async def _branch_scan(self) -> None:

@@ -7,10 +7,8 @@ environment, and values that were changed afterwards. Faust's defaults are ignor
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import difflib
 import ssl
-import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple, cast
 
@@ -21,6 +19,7 @@ from faust.types import AppT
 from yarl import URL
 
 from onceflow.decisions.takeover import ResetPolicy
+from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.limits import OAUTH_TOKEN_S, RECORD_BOUND_S_MAX
 from onceflow.observe.events import LogEvent
@@ -311,11 +310,11 @@ def _token_callback(provider: Any) -> Callable[[str], tuple[str, float]]:
 
     The calling thread may already run an event loop, so the provider gets its own thread and loop.
     """
-    pool = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="onceflow-token")
+    pool = env.executor(1, "onceflow-token")
 
     def token(_: str) -> tuple[str, float]:
         fetched = pool.submit(asyncio.run, provider.token()).result()
-        return fetched, time.time() + OAUTH_TOKEN_S  # noqa: TID251 - librdkafka wants wall time
+        return fetched, env.time() + OAUTH_TOKEN_S
 
     return token
 

@@ -14,7 +14,6 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from functools import cache
 from inspect import isawaitable
-from time import monotonic
 from types import GeneratorType, MethodType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 from weakref import ref
@@ -44,6 +43,7 @@ from onceflow.engine.records.gate import Cursor
 from onceflow.engine.records.reader import Acks, Batch, Blamed, HandedOut, Reader
 from onceflow.engine.records.schema_codec import check_passed_on
 from onceflow.engine.runtime.runtime import punctuator_of, runtime_of
+from onceflow.environment import env
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -266,11 +266,11 @@ class Stream(faust.Stream):
                         cursor.in_progress -= 1
                     else:
                         await_acknowledgement(event)
-                    if not index % _RECORDS_PER_LOOK and monotonic() > self._turn_ends_s:
+                    if not index % _RECORDS_PER_LOOK and env.monotonic() > self._turn_ends_s:
                         await self._let_others_run()
                 self.current_event = None
                 gate.progressed()
-                if monotonic() > self._turn_ends_s:
+                if env.monotonic() > self._turn_ends_s:
                     await self._let_others_run()
         except StopAsyncIteration:
             return
@@ -423,12 +423,12 @@ class Stream(faust.Stream):
             return
         self.reader.handed_out = None
         event.ack()
-        if monotonic() > self._turn_ends_s:
+        if env.monotonic() > self._turn_ends_s:
             await self._let_others_run()
 
     async def _let_others_run(self) -> None:
         await asyncio.sleep(0)
-        self._turn_ends_s = monotonic() + TURN_S
+        self._turn_ends_s = env.monotonic() + TURN_S
 
     # -- joins, which Faust declares but does not implement; `App.join` does it --
 
@@ -555,7 +555,7 @@ class Stream(faust.Stream):
                 else:
                     taker.leave(events)
                 self.reader.handed_out = None
-                if monotonic() > self._turn_ends_s:
+                if env.monotonic() > self._turn_ends_s:
                     await self._let_others_run()
         except StopAsyncIteration:
             return

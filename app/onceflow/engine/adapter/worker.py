@@ -15,7 +15,6 @@ from dataclasses import replace
 from itertools import dropwhile, takewhile
 from pathlib import Path
 from typing import Any, NoReturn, cast
-from uuid import uuid4
 
 import faust
 from faust.types import AppT
@@ -29,6 +28,7 @@ from onceflow.engine.adapter.agent import Agent
 from onceflow.engine.adapter.faust_settings import change_quietly, is_explicit
 from onceflow.engine.adapter.transport import load_settings
 from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.environment import env, random_uuid
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import SCHEME, new_incarnation
 from onceflow.limits import LEFT_TASKS_S
@@ -242,10 +242,10 @@ def begin_anew(app: AppT) -> None:
     conf = cast("Any", app.conf)
     if conf.broker[0].scheme == SCHEME:
         runtime = runtime_of(app)
-        runtime.incarnation = new_incarnation()
+        runtime.incarnation = new_incarnation(env.token_bytes)
         runtime.settings = load_settings(app, conf.broker)
     if not is_explicit(app, "reply_to"):
-        change_quietly(conf, "reply_to", f"{conf.reply_to_prefix}{uuid4()}")
+        change_quietly(conf, "reply_to", f"{conf.reply_to_prefix}{random_uuid()}")
 
 
 def run(

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import math
 import re
-import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 from onceflow.decisions.marker import CommittedOffset, parse
 from onceflow.engine.clients.forgotten_ends import ForgottenEnds, log_ended, log_unchecked
 from onceflow.engine.clients.succession import MutedPlain, muted, plainly
+from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import Incarnation, Offset, Partition
 from onceflow.kafka.admin import Admin, Group, describe_group
@@ -187,7 +187,7 @@ class Clients:
         finally:
             telling.cancel()
         self.transaction_thread = CallThread()
-        until_s = time.monotonic() + START_S_MAX
+        until_s = env.monotonic() + START_S_MAX
         self._transactions = [
             await self.answered(partial(self._make_producer, number), until_s) for number in (0, 1)
         ]
@@ -312,7 +312,7 @@ class Clients:
         name = transactional_ids(self.config.group, self._context.incarnation)[self._turn]
         end = partial(self.makers.end_forgotten, self.admin, self.config, name, None)
         try:
-            ended = await self.answered(end, min(until_s, time.monotonic() + FORGOTTEN_S))
+            ended = await self.answered(end, min(until_s, env.monotonic() + FORGOTTEN_S))
         except OnceflowError as error:  # most often there is nothing to end
             self._context.trouble.note(error)
             if isinstance(error, Unreachable):  # a lack of rights would be logged each time
@@ -329,7 +329,7 @@ class Clients:
             try:
                 return await ask()
             except Unreachable as error:
-                if time.monotonic() > until_s:
+                if env.monotonic() > until_s:
                     raise
                 self._context.trouble.note(error)
                 log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
@@ -352,7 +352,7 @@ class Clients:
                     lambda: self.read_offsets(asked, Stability.STABLE), until_s
                 )
             except Pending as pending:
-                if time.monotonic() > until_s:
+                if env.monotonic() > until_s:
                     raise
                 self._context.trouble.note(pending)
                 log.warning(

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import signal
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -18,6 +16,7 @@ from onceflow.decisions.rescale import Growth, Stage
 from onceflow.decisions.takeover import ResetPolicy
 from onceflow.elsewhere import is_elsewhere
 from onceflow.engine.clients.succession import Succession
+from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, ConfigError, InvariantViolation, OnceflowError
 from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition
 from onceflow.observe import catalogue
@@ -45,7 +44,7 @@ longest bound of a call."""
 
 def wall_ms() -> int:
     """Return the Unix time in ms, for values that outlive the process or are shown to people."""
-    return int(time.time() * 1000)  # noqa: TID251 - an edge
+    return int(env.time() * 1000)
 
 
 def dead_letter_topic(app_id: str) -> str:
@@ -70,14 +69,14 @@ class Trouble:
 
     def note(self, error: BaseException) -> None:
         """Remember an error. Thread-safe."""
-        self._last = error, time.monotonic()
+        self._last = error, env.monotonic()
 
     def last(self) -> BaseException | None:
         """Return the last error if it is younger than `TROUBLE_S`."""
         if self._last is None:
             return None
         error, at_s = self._last
-        return error if time.monotonic() - at_s < TROUBLE_S else None
+        return error if env.monotonic() - at_s < TROUBLE_S else None
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -298,12 +297,13 @@ class Context:
 
     def crash(self, point: CrashPoint) -> None:
         """Kill this process if the settings name this crash point and this passing of it."""
+        env.reach(point)
         wanted = self.settings.crash_at
         if wanted is None or wanted.name is not point:
             return
         self._crash_passings += 1
         if self._crash_passings >= wanted.passing:
-            os.kill(os.getpid(), signal.SIGKILL)
+            env.signal_self(signal.SIGKILL)
 
 
 def context_of(app: AppT) -> Context:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from time import monotonic
 from typing import TypeVar
 
+from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.offsets import Pending
@@ -60,7 +60,7 @@ class ForgottenEnds:
         try:
             found = await reading
         except Pending:
-            now_s = monotonic()
+            now_s = env.monotonic()
             if now_s >= self._due_s.setdefault(read, now_s + FORGOTTEN_S):
                 self._due_s[read] = now_s + FORGOTTEN_AGAIN_S
                 try:

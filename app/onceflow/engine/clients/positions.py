@@ -19,7 +19,6 @@ it.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -31,6 +30,7 @@ from onceflow.decisions.rescale import Growth
 from onceflow.engine.clients.context import positions_topic
 from onceflow.engine.clients.growth import GROWTH_PARTITION, read_growth
 from onceflow.engine.clients.topics import Declarations, TopicPlan, loses_rows
+from onceflow.environment import env
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.changelog import LOG_START
@@ -222,7 +222,7 @@ class Positions:
         """How far this worker is, to be noted with the present transaction."""
         self._told = self._telling = frozenset[PositionRecord]()
         """Notes that the topic has already, and those of the present transaction."""
-        self._looked_s = self._renewed_s = time.monotonic()
+        self._looked_s = self._renewed_s = env.monotonic()
 
     @property
     def has_read(self) -> bool:
@@ -302,14 +302,14 @@ class Positions:
 
     def is_look_due(self) -> bool:
         """Return whether idle partitions are to be detected now; true once per interval."""
-        is_due = self.is_kept and time.monotonic() - self._looked_s > POSITIONS_LOOK_S
+        is_due = self.is_kept and env.monotonic() - self._looked_s > POSITIONS_LOOK_S
         if is_due:
-            self._looked_s = time.monotonic()
+            self._looked_s = env.monotonic()
         return is_due
 
     def is_renewal_due(self) -> bool:
         """Return whether offsets must be committed again, before Kafka deletes them."""
-        return time.monotonic() - self._renewed_s > OFFSETS_RENEWED_S
+        return env.monotonic() - self._renewed_s > OFFSETS_RENEWED_S
 
     def records(
         self,
@@ -318,7 +318,7 @@ class Positions:
         delay_of: Callable[[Partition], int | None],
     ) -> Iterator[PositionRecord]:
         """Yield the records that a transaction with these offsets writes into the topic."""
-        self._renewed_s = time.monotonic()
+        self._renewed_s = env.monotonic()
         if not self.is_kept:
             return
         for partition, at in offsets.items():
@@ -430,15 +430,15 @@ class Positions:
         partition, kept = Partition(self.topic, 0), dict(known)
         reader = self._clients.open_reader({partition: position})
         try:
-            heard_s = time.monotonic()
+            heard_s = env.monotonic()
             while left := reader.remaining():
                 for run in reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S):
                     fold_positions(kept, run)
                 if reader.remaining() < left:
-                    heard_s = time.monotonic()
-                elif missing is None and time.monotonic() - heard_s > _OPEN_S:
+                    heard_s = env.monotonic()
+                elif missing is None and env.monotonic() - heard_s > _OPEN_S:
                     break
-                elif time.monotonic() - heard_s > OFFSETS_S_MAX:
+                elif env.monotonic() - heard_s > OFFSETS_S_MAX:
                     raise Pending(self._app_id, missing or frozenset(), OFFSETS_S_MAX)
             return reader.position(partition), kept
         finally:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -28,6 +27,7 @@ from onceflow.engine.records.gate import restamp
 from onceflow.engine.records.input import HeldBy
 from onceflow.engine.records.isolation import REST_FACTOR
 from onceflow.engine.stores.by_clock import Clock
+from onceflow.environment import env
 from onceflow.errors import (
     DataAtRisk,
     Fenced,
@@ -91,7 +91,7 @@ class EpochDriver:
         self.machine = CommitEpochs(self.context.incarnation, self.two_phase.participants.names)
         self.inbox.start(self.machine)
         self.ready = asyncio.Event()
-        self.opened_s = self.closed_s = time.monotonic()
+        self.opened_s = self.closed_s = env.monotonic()
         self._takeover: TakeoverDriver | None = None
         self._wait: asyncio.Task[None] | None = None
         """Waits to open the gate, for readers to finish, or for callbacks of a seal."""
@@ -245,7 +245,7 @@ class EpochDriver:
         """Request a commit whenever one is due; see `decisions.commit_pace`."""
         inbox, interval_s = self.inbox, self.context.settings.commit_interval_ms / 1000
         while not inbox.stopped.is_set():
-            now_s = time.monotonic()
+            now_s = env.monotonic()
             is_behind, early_s = self._is_behind(), self.pace.early_at_s - now_s
             # Longer epochs would let a backlog of records starve the windows that are due.
             may_grow = is_behind and not self.work.has_due_work()
@@ -330,7 +330,7 @@ class EpochDriver:
 
     def let_rest(self, partition: Partition) -> None:
         """Hold a partition back if its records cost one attempt after the other."""
-        before_s, self._lost_at_s = self._lost_at_s, time.monotonic()
+        before_s, self._lost_at_s = self._lost_at_s, env.monotonic()
         for_s = REST_FACTOR * (self._lost_at_s - self.opened_s) - (self.opened_s - before_s)
         if for_s > 0:
             self.holding.rest(frozenset({partition}), min(for_s, RETRY_BACKOFF_S_MAX))
@@ -344,7 +344,7 @@ class EpochDriver:
 
     async def _close_gate(self) -> None:
         await self._call_off()
-        self._closed_at_s = self.closed_s = time.monotonic()
+        self._closed_at_s = self.closed_s = env.monotonic()
         read = [at.partition for at in self.inflow.inputs.busy]
         self.gate.close(self.machine.committed_offsets, read)
         if self.gate.is_drained():
@@ -389,7 +389,7 @@ class EpochDriver:
             await self._seal(effect)
 
     async def _seal(self, effect: fx.Seal) -> None:
-        started_s = time.monotonic()
+        started_s = env.monotonic()
         self.transactions.phases["process"] = started_s - self.opened_s
         self.context.crash(CrashPoint.BEFORE_PRODUCE)
         try:
@@ -417,7 +417,7 @@ class EpochDriver:
             return
         self.sender.close()
         self.context.crash(CrashPoint.AFTER_PRODUCE)
-        self.transactions.phases["seal"] = time.monotonic() - started_s
+        self.transactions.phases["seal"] = env.monotonic() - started_s
         if self._is_reporting:
             self._report = self.work.report()
             name = self.context.settings.worker_id or self.context.incarnation
@@ -426,17 +426,17 @@ class EpochDriver:
         self.inbox.post(ev.Sealed(effect.commit_epoch, self.two_phase.rows, clocks))
 
     def _apply(self, effect: fx.Apply) -> None:
-        started_s = time.monotonic()
+        started_s = env.monotonic()
         self.context.crash(CrashPoint.BEFORE_APPLY)
         rows, phases = self.work.apply(effect.partitions), self.transactions.phases
         self.context.crash(CrashPoint.AFTER_APPLY)
-        phases["apply"] = time.monotonic() - started_s
+        phases["apply"] = env.monotonic() - started_s
         self.inbox.commits += 1
         if self._report is not None:
             self.context.succession.reported = self._report.number, self._report.is_done
             self._report = None
         if self._closed_at_s:
-            now_s = time.monotonic()
+            now_s = env.monotonic()
             open_s = self._closed_at_s - self.opened_s
             written = Written(rows, phases.get("seal", 0.0) + phases["apply"])
             self.pace.committed(now_s, open_s, now_s - self._closed_at_s, written)
@@ -458,9 +458,9 @@ class EpochDriver:
         self.sender.begin(self.refusals.sends.watched(self.work.clients.transaction))
         self.work.opened()
         if self._closed_at_s:
-            self.transactions.phases["closed"] = time.monotonic() - self._closed_at_s
+            self.transactions.phases["closed"] = env.monotonic() - self._closed_at_s
             self._closed_at_s = 0.0
-        self.opened_s = time.monotonic()
+        self.opened_s = env.monotonic()
         self.gate.open()
         if self.context.succession.gives_back:
             self.context.succession.gives_back = False
@@ -480,7 +480,7 @@ class EpochDriver:
         if effect.sends is fx.SendsFate.UNKNOWN:
             self.sender.unknown()
         if not self.inflow.isolation.is_lost:  # else the others have no work in it
-            self.pace.lost(time.monotonic())
+            self.pace.lost(env.monotonic())
         await self._call_off()
         await self.work.drop_attempt(effect.stamp, self.transactions.aborted())
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Collection, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from onceflow.decisions import epoch_events as ev
 from onceflow.decisions.copartition import check_assignment, missing
 from onceflow.engine.records.agent_inspection import topic_names
+from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
 from onceflow.kafka.configuration import GroupProtocol, Hooks, consumer_config
@@ -189,7 +189,7 @@ class Membership:
             self.tasks.taking_over(())
             self.context.show(WorkerState.RUNNING)
         added = assignment.added | (self.incomplete & assignment.partitions)
-        self._assigned_s = time.monotonic()
+        self._assigned_s = env.monotonic()
         counts = self.context.partition_counts
         try:
             if self.context.settings.group_protocol is SettingsGroupProtocol.CLASSIC:
@@ -231,7 +231,7 @@ class Membership:
     def opened(self) -> None:
         """Measure the time from the assignment until its records are processed."""
         if self._assigned_s:
-            took_s, self._assigned_s = time.monotonic() - self._assigned_s, 0.0
+            took_s, self._assigned_s = env.monotonic() - self._assigned_s, 0.0
             self.context.metrics.rebalanced(RebalanceKind.ASSIGNED, took_s)
 
     async def on_revoked(self, partitions: frozenset[Partition]) -> None:
@@ -242,10 +242,10 @@ class Membership:
             LogEvent.PARTITIONS_REVOKED,
             partitions=[f"{p.topic}-{p.number}" for p in sorted(partitions)],
         )
-        started_s = time.monotonic()
+        started_s = env.monotonic()
         await self.revoke(left, self.context.settings.revoke_bound_s)
         await self.hooks.revoked(partitions)
-        self.context.metrics.rebalanced(RebalanceKind.REVOKED, time.monotonic() - started_s)
+        self.context.metrics.rebalanced(RebalanceKind.REVOKED, env.monotonic() - started_s)
 
     async def revoke(self, partitions: frozenset[Partition], bound_s: float) -> None:
         """Commit, or abort after the bound, then release; return when the partitions may go.

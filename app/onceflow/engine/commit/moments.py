@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import time
 from collections.abc import Mapping
 from contextlib import closing
 from hashlib import blake2b
@@ -23,6 +22,7 @@ from onceflow.decisions.moments import Note, Step, decode, encode, oldest_offset
 from onceflow.engine.clients.context import moments_topic, wall_ms
 from onceflow.engine.clients.topics import TopicPlan
 from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
+from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition, TaskId
 from onceflow.kafka.admin import set_topic_configs
@@ -230,7 +230,7 @@ class Moments(EndsWithEpoch):
     async def delete_read(self, read: Mapping[Partition, int]) -> None:
         """Delete records of repartition topics that are processed, and that no note leads to."""
         if self._is_kept:
-            now_s = time.monotonic()
+            now_s = env.monotonic()
             if now_s - self._oldest[0] > _OLDEST_S:
                 self._oldest = now_s, await asyncio.to_thread(self._find_oldest, {*read})
             oldest = self._oldest[1]

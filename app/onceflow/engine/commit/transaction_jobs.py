@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
 
@@ -26,6 +25,7 @@ from onceflow.engine.clients.positions import WorkerPlace, record_of
 from onceflow.engine.clients.succession import begun_note
 from onceflow.engine.records.inbox import EpochEnded, Inbox
 from onceflow.engine.tables.global_table import changelogs_of
+from onceflow.environment import env
 from onceflow.errors import (
     ConfigError,
     Fenced,
@@ -159,7 +159,7 @@ class TransactionJobs:
         self._unsent = self._send_offsets(effect)
 
     def _send_offsets(self, effect: fx.CommitTransaction) -> ev.EpochEvent | None:
-        started_s = time.monotonic()
+        started_s = env.monotonic()
         try:
             self.context.crash(CrashPoint.BEFORE_SEND_OFFSETS)
             self._keep(effect)
@@ -176,7 +176,7 @@ class TransactionJobs:
             return ev.OffsetsRefused(effect.commit_epoch)
         except OnceflowError as error:
             return self._send_failed(effect.commit_epoch, error)
-        self.phases["offsets"] = time.monotonic() - started_s
+        self.phases["offsets"] = env.monotonic() - started_s
         return None
 
     def _keep(self, effect: fx.CommitTransaction) -> None:
@@ -221,21 +221,21 @@ class TransactionJobs:
         if self._unsent is not None:
             return self._unsent
         transaction, crash = self.clients.transaction, self.context.crash
-        started_s = time.monotonic()
+        started_s = env.monotonic()
         try:
             crash(CrashPoint.BEFORE_FLUSH)
             transaction.flush(FLUSH_S_MAX)
             crash(CrashPoint.AFTER_FLUSH)
         except OnceflowError as error:
             return self._send_failed(commit_epoch, error)
-        self.phases["flush"] = time.monotonic() - started_s
+        self.phases["flush"] = env.monotonic() - started_s
         crash(CrashPoint.BEFORE_COMMIT)
         if self.context.ended is not None:
             return ev.SendFailed(commit_epoch, ev.SendFailure.FATAL)
-        started_s = time.monotonic()
+        started_s = env.monotonic()
         result = transaction.commit_transaction(COMMIT_S_MAX)
         crash(CrashPoint.AFTER_COMMIT)
-        self.phases["commit"] = time.monotonic() - started_s
+        self.phases["commit"] = env.monotonic() - started_s
         if result.outcome is EndOutcome.ABORTABLE and result.error is not None:
             return self._send_failed(commit_epoch, result.error)
         self._log_uncertain_end(commit_epoch, result)
@@ -290,7 +290,7 @@ class TransactionJobs:
 
     async def replace(self) -> None:
         """Replace the spent producer; post ``ProducerReady`` or ``Failed``."""
-        until_s = time.monotonic() + self._patience_s(_REPLACED_S)
+        until_s = env.monotonic() + self._patience_s(_REPLACED_S)
         try:
             await self.clients.replace_spent(until_s)
         except Unreachable as error:
@@ -306,7 +306,7 @@ class TransactionJobs:
         enough: no transaction can be open that is waited for.
         """
         usual_s = self.context.settings.transaction_timeout_ms / 1000 * 2
-        now_s = time.monotonic()
+        now_s = env.monotonic()
         deadline_s = now_s + max(usual_s, self._patience_s(0.0))
         try:
             markers = await self.clients.answered(

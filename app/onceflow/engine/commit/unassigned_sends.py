@@ -7,9 +7,9 @@ between two events, so that no epoch can begin meanwhile.
 from __future__ import annotations
 
 import asyncio
-import time
 from typing import TYPE_CHECKING
 
+from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError, SerializationError
 from onceflow.kafka.producer import EndOutcome, EndResult, TransactionalProducer
 from onceflow.limits import COMMIT_S_MAX, FLUSH_S_MAX, REFUSED_BACKOFF_S
@@ -42,7 +42,7 @@ class UnassignedSends:
     @property
     def is_due(self) -> bool:
         """Whether sends wait and no back-off is running."""
-        return bool(self.sender.waiting) and time.monotonic() >= self._not_before_s
+        return bool(self.sender.waiting) and env.monotonic() >= self._not_before_s
 
     async def commit_waiting(self) -> None:
         """Commit the waiting sends in one transaction; a failure starts a back-off."""
@@ -59,7 +59,7 @@ class UnassignedSends:
             sender.committed()
             self.inbox.commits += 1
             if result.spent:
-                await clients.replace_spent(time.monotonic())
+                await clients.replace_spent(env.monotonic())
             return
         if result is not None and isinstance(result.error, ConfigError):
             self.context.fail(await self.refusals.named(result.error))
@@ -74,7 +74,7 @@ class UnassignedSends:
         if result is not None and isinstance(result.error, SerializationError):
             await self.sender.declarations.reread_bounds(self.refusals.written_to())
         await clients.replace_producer()
-        self._not_before_s = time.monotonic() + REFUSED_BACKOFF_S
+        self._not_before_s = env.monotonic() + REFUSED_BACKOFF_S
         asyncio.get_running_loop().call_later(REFUSED_BACKOFF_S, self.inbox.awake.set)
 
     def _flush_and_commit(self, transaction: TransactionalProducer) -> EndResult | None:

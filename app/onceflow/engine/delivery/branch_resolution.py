@@ -9,7 +9,6 @@ nothing may be claimed or given up before the answer is known.
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, assert_never
@@ -19,6 +18,7 @@ from onceflow.decisions.branches import unreleased
 from onceflow.decisions.crash_points import CrashPoint
 from onceflow.decisions.marker import NO_COMMIT_EPOCH, CommittedOffset, unknown
 from onceflow.engine.clients.clients import Clients, transactional_ids
+from onceflow.environment import env
 from onceflow.errors import DataAtRisk, OnceflowError, ParticipantUnavailable
 from onceflow.ids import BranchId, Incarnation, Partition
 from onceflow.kafka.producer import fence
@@ -219,6 +219,6 @@ async def scan_for_ever(steps: BranchSteps) -> None:
     """Scan about once a minute, until cancelled."""
     while True:
         # Random, so that workers that start together do not scan at the same moment.
-        await asyncio.sleep(SCAN_INTERVAL_S * random.uniform(0.75, 1.25))  # noqa: S311 - a pause
+        await asyncio.sleep(SCAN_INTERVAL_S * env.uniform(0.75, 1.25))
         await scan_branches(steps)
         await close_abandoned(steps)

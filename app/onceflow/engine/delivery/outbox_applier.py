@@ -9,7 +9,6 @@ remembered across a failure: the progress is read again and compared with the lo
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -20,6 +19,7 @@ from onceflow.decisions.outbox import OutboxLog, Progress, mismatch, parts_of
 from onceflow.engine.clients.context import Context, wall_ms
 from onceflow.engine.delivery.participants import STUCK_FACTOR
 from onceflow.engine.records.dead_letters import ROWS, SINK, headers_of
+from onceflow.environment import env
 from onceflow.errors import (
     DataAtRisk,
     OutcomeUnknown,
@@ -111,7 +111,7 @@ class OutboxState:
     def failing_s(self) -> float:
         """For how many seconds the target has failed."""
         since_s = self.failing_since_s
-        return 0.0 if since_s is None else time.monotonic() - since_s
+        return 0.0 if since_s is None else env.monotonic() - since_s
 
     def behind_s(self) -> float:
         """Return the age of the oldest message that is not applied, in seconds."""
@@ -214,7 +214,7 @@ class OutboxWatch:
         self.context = context
         self.clients = clients
         self.outbox = outbox
-        self._trimmed_s = time.monotonic()
+        self._trimmed_s = env.monotonic()
 
     async def run(self) -> None:
         """Loop root: measure and trim every few seconds; retries while brokers are away."""
@@ -253,7 +253,7 @@ class OutboxWatch:
         update(catalogue.OUTBOX_TIME_LAG, behind_s, name)
 
     async def _trim(self) -> None:
-        now_s = time.monotonic()
+        now_s = env.monotonic()
         if now_s - self._trimmed_s < TRIM_INTERVAL_S:
             return
         self._trimmed_s = now_s
@@ -372,7 +372,7 @@ class Applier(OutboxState):
 
     def _failed(self, error: ParticipantUnavailable) -> None:
         if self.failing_since_s is None:
-            self.failing_since_s = time.monotonic()
+            self.failing_since_s = env.monotonic()
         self.context.metrics.update(catalogue.PARTICIPANT_FAILURES, 1, self.sink.name)
         log.error(
             LogEvent.PARTICIPANT_UNAVAILABLE,
@@ -545,7 +545,7 @@ class Applier(OutboxState):
         )
 
     async def _apply_together(self, runs: list[OutboxRun]) -> None:
-        started_s = time.monotonic()
+        started_s = env.monotonic()
 
         def apply() -> None:
             self.context.crash(CrashPoint.BEFORE_OUTBOX_APPLY)
@@ -558,6 +558,6 @@ class Applier(OutboxState):
         for run in runs:
             self.progress[run.number] = Progress(run.topic_id, run.next_offset)
         messages = sum(len(run.messages) for run in runs)
-        took_s = time.monotonic() - started_s
+        took_s = env.monotonic() - started_s
         self.context.metrics.update(catalogue.OUTBOX_APPLY_DURATION, took_s, self.sink.name)
         self.context.metrics.update(catalogue.OUTBOX_APPLIED, messages, self.sink.name)

@@ -9,7 +9,6 @@ this worker's own epochs, `branch_resolution` for branches that were left behind
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
@@ -21,6 +20,7 @@ from onceflow.decisions.crash_points import CrashPoint
 from onceflow.engine.records.effects import SINK_ROWS, admit_effect
 from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
 from onceflow.engine.records.reader import Batch, Blamed, HandedOut, Reader, Suspected
+from onceflow.environment import env
 from onceflow.errors import (
     ConfigError,
     OutcomeUnknown,
@@ -223,7 +223,7 @@ class Seat:
 
     async def insist(self, operation: Callable[..., T], *arguments: object) -> T:
         """Call the participant until it answers."""
-        wait_s, since_s = PARTICIPANT_RETRY_S, time.monotonic()
+        wait_s, since_s = PARTICIPANT_RETRY_S, env.monotonic()
         while True:
             try:
                 return await self.call(operation, *arguments, bound_s=FINISH_S_MAX)
@@ -234,7 +234,7 @@ class Seat:
                 LogEvent.PARTICIPANT_UNAVAILABLE,
                 participant=self.name,
                 operation=operation.__name__,
-                since_s=round(time.monotonic() - since_s, 1),
+                since_s=round(env.monotonic() - since_s, 1),
                 error=reason,
                 meaning="the worker retries until the sink is available; work that needs the sink "
                 "waits, and no data is lost",
@@ -330,7 +330,7 @@ class Participants:
         """Commit branches; returns those that are missing."""
 
         async def committed(name: str, branch: BranchId) -> FinishOutcome:
-            seat, started_s = self.seats[name], time.monotonic()
+            seat, started_s = self.seats[name], env.monotonic()
 
             def commit_branch() -> FinishOutcome:
                 outcome = seat.participant.commit(branch)
@@ -339,7 +339,7 @@ class Participants:
 
             outcome = await seat.insist(commit_branch)
             self.context.metrics.update(
-                catalogue.BRANCH_COMMIT_DURATION, time.monotonic() - started_s, name
+                catalogue.BRANCH_COMMIT_DURATION, env.monotonic() - started_s, name
             )
             return outcome
 

@@ -16,7 +16,6 @@ prove nothing.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import Counter
 from collections.abc import Callable, Mapping, MutableMapping
 from contextlib import suppress
@@ -31,6 +30,7 @@ from onceflow.decisions.commit_epoch import EpochState
 from onceflow.decisions.crash_points import CrashPoint
 from onceflow.decisions.failures import EQUAL_FAILURES
 from onceflow.engine.records.ending_here import Fault
+from onceflow.environment import env
 from onceflow.errors import DataAtRisk, ParticipantUnavailable, RowsRefused, Superseded
 from onceflow.ids import BranchId, CommitEpoch, Offset, Partition
 from onceflow.limits import (
@@ -182,7 +182,7 @@ class TwoPhase:
 
     async def prepare(self, effect: fx.Prepare) -> None:
         """Prepare in every sink; posts ``Prepared`` or ``PrepareFailed``."""
-        started_s = self.in_doubt[effect.commit_epoch] = time.monotonic()
+        started_s = self.in_doubt[effect.commit_epoch] = env.monotonic()
         participants = self.participants
         rows = {seat.name: list(participants.rows.of(seat.name)) for seat in participants}
         self.context.crash(CrashPoint.BEFORE_PREPARE)
@@ -199,7 +199,7 @@ class TwoPhase:
         }
         if not failed:
             self.context.crash(CrashPoint.AFTER_PREPARE)
-            self.phases["prepare"] = time.monotonic() - started_s
+            self.phases["prepare"] = env.monotonic() - started_s
             self.holding.prepared()
             self.ledger.prepared(branch, partitions)
             self.inbox.post(ev.Prepared(effect.commit_epoch))
@@ -207,7 +207,7 @@ class TwoPhase:
         self._report_failed(effect.commit_epoch, failed, rows)
 
     async def _prepare(self, seat: Seat, branch: BranchId, rows: list[BufferedRows]) -> None:
-        started_s = time.monotonic()
+        started_s = env.monotonic()
         sink = seat.participant
         last = BranchId(branch.incarnation, self.inbox.machine.branch.last_committed)
 
@@ -229,7 +229,7 @@ class TwoPhase:
                 if not refused and (own := await self._rows_at_fault(seat, branch, rows)):
                     raise _Refused([*left_out, (own, error)], error) from error
                 left_out += refused
-                has_time = time.monotonic() - started_s < REFUSED_S_MAX
+                has_time = env.monotonic() - started_s < REFUSED_S_MAX
                 if not (has_time and self._leave_out(seat.name, rows, refused)):
                     raise _Refused(left_out, error) from error
             else:
@@ -237,7 +237,7 @@ class TwoPhase:
         if rows:
             del self._refused[seat.name]
         self.context.metrics.update(
-            catalogue.BRANCH_PREPARE_DURATION, time.monotonic() - started_s, seat.name
+            catalogue.BRANCH_PREPARE_DURATION, env.monotonic() - started_s, seat.name
         )
 
     async def _rows_at_fault(
@@ -468,7 +468,7 @@ class TwoPhase:
     def measure(self) -> None:
         """Update the gauges; call it about once a second."""
         if self.participants.seats:
-            now_s = time.monotonic()
+            now_s = env.monotonic()
             oldest_s = min(self.in_doubt.values(), default=now_s)
             update = self.context.metrics.update
             update(catalogue.BRANCHES_IN_DOUBT, len(self.in_doubt))

@@ -10,7 +10,6 @@ found in one attempt.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Coroutine, Generator
 from contextlib import suppress
 from types import coroutine
@@ -23,6 +22,7 @@ from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
 from onceflow.engine.records.reader import Batch
 from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
+from onceflow.environment import env
 from onceflow.errors import ProcessingError, StaleAttempt
 from onceflow.ids import Partition, TaskId
 from onceflow.kafka.records import Run
@@ -129,7 +129,7 @@ class Callbacks:
         self.tasks = tasks
         self.given_up = given_up
         self.stamp = gate.stamp
-        begun_s, is_bounded = time.monotonic(), context.is_bounded
+        begun_s, is_bounded = env.monotonic(), context.is_bounded
         bound_s = CLOSING_S_MAX * (CLOSING_TIMES_BOUNDED if is_bounded else 1)
         self._until_s = begun_s + bound_s
         is_awaited = not is_bounded and any(each.batch or each.batches for each in gate.cursors)
@@ -156,7 +156,7 @@ class Callbacks:
         if self.called == 0:
             return False
         until_s = self._until_s if self.called < self._changed else self._enough_s
-        return self.given_up.is_cut or time.monotonic() > until_s
+        return self.given_up.is_cut or env.monotonic() > until_s
 
     def has_failed(self) -> bool:
         """Return whether a callback failed, so that the epoch is to be repeated without it."""

@@ -18,7 +18,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions import epoch_events as ev
@@ -37,6 +36,7 @@ from onceflow.engine.records.graph import may_be_shared
 from onceflow.engine.records.lockstep import let_catch_up
 from onceflow.engine.records.open_records import LatestTime
 from onceflow.engine.stores.stored_table import StoredTable
+from onceflow.environment import env
 from onceflow.errors import ProcessingError, StaleAttempt
 from onceflow.ids import Partition, TaskId
 from onceflow.observe import catalogue
@@ -187,7 +187,7 @@ class Punctuator:
             return False
         self._advance(schedule, cursor, partition, offset)
         if schedule.first_due() is not None:
-            self._due, self._paused = schedule, (partition, monotonic())
+            self._due, self._paused = schedule, (partition, env.monotonic())
             return True
         if len(schedule.readers) > 1 and schedule.waits_for_other_reader(cursor, partition):
             let_catch_up(cursor, partition, self.cursors(partition))
@@ -202,7 +202,7 @@ class Punctuator:
         gate, schedule = self.gate, self._due
         is_quiet = not (gate.is_punctuating or any(each.in_progress for each in gate.cursors))
         if gate.closed and self._delaying_since_s is None:
-            self._delaying_since_s = monotonic()
+            self._delaying_since_s = env.monotonic()
         if schedule is not None and is_quiet and (gate.closed or not self._awaits_end):
             await self._fire(schedule)
             return
@@ -220,7 +220,7 @@ class Punctuator:
             or batch.partition.topic in gate.asked
             or (record is not None and not record.acked and record.batch.stamp is gate.stamp)
             # The reader has to catch up for a commit, which must not time out because of callbacks.
-            or (since_s is not None and monotonic() - since_s > delay_s_max)
+            or (since_s is not None and env.monotonic() - since_s > delay_s_max)
         )
 
     def _yields(self, cursor: Cursor) -> bool:
@@ -229,7 +229,7 @@ class Punctuator:
             return False
         first, until_s = self._priority
         has_records = any(each.batch or each.batches for each in first)
-        if self.gate.closed or not has_records or monotonic() > until_s:
+        if self.gate.closed or not has_records or env.monotonic() > until_s:
             self._priority = None
             return False
         return cursor not in first
@@ -252,12 +252,12 @@ class Punctuator:
 
     async def _fire(self, schedule: _Schedule) -> None:
         """Run the due callbacks of a task for one turn. The closing gate waits meanwhile."""
-        gate, stamp, now_s = self.gate, self.gate.stamp, monotonic()
+        gate, stamp, now_s = self.gate, self.gate.stamp, env.monotonic()
         if self._paused is not None and (waited_s := now_s - self._paused[1]) > _TURN_S:
             self._priority = self.cursors(self._paused[0]), now_s + waited_s
         gate.is_punctuating, self._paused = True, None
         try:
-            while (first := schedule.first_due()) is not None and monotonic() < now_s + _TURN_S:
+            while (first := schedule.first_due()) is not None and env.monotonic() < now_s + _TURN_S:
                 await self._call_back(schedule, *first)
                 if self._ends_epoch():
                     break

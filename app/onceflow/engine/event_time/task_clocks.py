@@ -7,7 +7,6 @@ of the topics that feed it, as `records.graph` finds them.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from operator import attrgetter
@@ -29,6 +28,7 @@ from onceflow.engine.clients.context import Context, wall_ms
 from onceflow.engine.event_time.lags import windows_of
 from onceflow.engine.event_time.late_warnings import LateWarnings
 from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
+from onceflow.environment import env
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
 from onceflow.observe import catalogue
 
@@ -51,7 +51,7 @@ these clocks."""
 
 
 def _process_ms() -> int:
-    return int(time.monotonic() * 1000)
+    return int(env.monotonic() * 1000)
 
 
 class ShownClock(NamedTuple):

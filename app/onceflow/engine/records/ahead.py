@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from contextvars import Context as Variables
@@ -28,6 +27,7 @@ from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
 from onceflow.engine.records.input import Input, Inputs
 from onceflow.engine.records.reader import Batch, Blamed, Suspected
 from onceflow.engine.records.returned import Called, CallsAhead, Returned, memory_of
+from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError
 from onceflow.ids import Partition, Stamp
 from onceflow.kafka.records import Run
@@ -142,7 +142,7 @@ class AgentCalls:
 
     async def _call(self, turn: Turn) -> None:
         """Call the function, and take note of its results or its failure."""
-        partition, begun_s = turn.partition, time.monotonic()
+        partition, begun_s = turn.partition, env.monotonic()
         records = {offset: self.of(partition).called[offset] for offset in turn.offsets}
         task = cast("asyncio.Task[None]", asyncio.current_task())
         bound = asyncio.timeout(self.ahead.bound_s)
@@ -166,7 +166,7 @@ class AgentCalls:
         size_bytes = self._size_bytes(results)
         self.turns.returned(partition, size_bytes)
         update = self._calls.context.metrics.update
-        update(catalogue.CALL_DURATION, time.monotonic() - begun_s, self.name)
+        update(catalogue.CALL_DURATION, env.monotonic() - begun_s, self.name)
         if error is None:
             for offset, record in records.items():
                 result = Returned(results.get(offset), size_bytes // len(records))

@@ -7,11 +7,11 @@ as hours ahead. Then the record has the present timestamp, and the event time in
 
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import orjson
 
+from onceflow.environment import env
 from onceflow.kafka.records import Headers
 from onceflow.limits import TIMESTAMP_AHEAD_MAX_MS
 
@@ -36,7 +36,7 @@ class CausedTimes(NamedTuple):
 
     def can_be_timestamps(self, topic: str, first_ms: int, last_ms: int) -> bool:
         """Return whether a topic takes records of these times, and keeps them until it is read."""
-        now_ms = time.time() * 1000  # noqa: TID251 - brokers go by wall time
+        now_ms = env.time() * 1000
         kept_ms = self.kept_ms.get(topic, now_ms)
         return first_ms >= now_ms - kept_ms and last_ms <= now_ms + TIMESTAMP_AHEAD_MAX_MS
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -37,6 +36,7 @@ from onceflow.engine.records.reader import Acks, Batch, Blamed, HandedOut, Reade
 from onceflow.engine.records.run_parts import part_of
 from onceflow.engine.records.subscription import Subscription, explained
 from onceflow.engine.records.undo import Undo
+from onceflow.environment import env
 from onceflow.errors import (
     ConfigError,
     DataAtRisk,
@@ -273,7 +273,7 @@ class Failures(EndsWithEpoch):
         """
         if record.is_untouched:
             return
-        self.undo_until_s[held.agent] = time.monotonic() + _UNDO_S
+        self.undo_until_s[held.agent] = env.monotonic() + _UNDO_S
         undo, is_suspect = record.has_effects, held.blamed.partition in self.policy.suspected
         if isinstance(undo, Undo):
             is_single = held.blamed.records == 1 and record.live is True
@@ -464,7 +464,7 @@ class Failures(EndsWithEpoch):
         acknowledged it. If there is none, a reader had too much to read until it reached the
         others' position; the attempt is then replayed in smaller pieces.
         """
-        long_ago_s = time.monotonic() - self.context.settings.record_bound_s + WATCH_S
+        long_ago_s = env.monotonic() - self.context.settings.record_bound_s + WATCH_S
         for reader, held in working(self.gate.cursors):
             watched = self.watched.get(id(reader))
             watched_long = (
@@ -573,7 +573,7 @@ class Failures(EndsWithEpoch):
 
     def watch(self) -> None:
         """Blame records that take longer than the bound; called about once a second."""
-        now_s = time.monotonic()
+        now_s = env.monotonic()
         bound_s = self.context.settings.record_bound_s
         seen: dict[int, _Watched] = {}
         for reader, held in working(self.gate.cursors):

@@ -12,7 +12,6 @@ on later.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -33,6 +32,7 @@ from onceflow.engine.records.schema_wait import SchemaWait
 from onceflow.engine.records.strays import Strays
 from onceflow.engine.records.table_waits import TableWaits
 from onceflow.engine.records.topic_time import take_times
+from onceflow.environment import env
 from onceflow.errors import Unreachable, invariant
 from onceflow.ids import Offset, Partition
 from onceflow.kafka.records import Run
@@ -331,7 +331,7 @@ class Intake(EndsWithEpoch):
             for cursor in skipping:
                 cursor.done[run.partition] = batch.next_offset
             self.progress.handed_out(at, run)
-            self._began_s[id(run)] = time.monotonic()
+            self._began_s[id(run)] = env.monotonic()
             if not batch.readers_left:
                 self.account(run)
 
@@ -361,7 +361,7 @@ class Intake(EndsWithEpoch):
             self.poll.account(run.partition, len(run), run.size_bytes)
         began_s = self._began_s.pop(id(run), None)
         if began_s is not None:
-            self.context.metrics.update(catalogue.RECORD_LATENCY, time.monotonic() - began_s)
+            self.context.metrics.update(catalogue.RECORD_LATENCY, env.monotonic() - began_s)
         if not self.records:  # an idle worker would look for a commit only a second later
             self.gate.progress.set()
         self.records += len(run)
@@ -373,7 +373,7 @@ class Intake(EndsWithEpoch):
             inbox.post(ev.CommitDue(ev.CommitReason.BYTES))
         at = self.inputs.get(run.partition)
         if at is not None and lockstep.finished(at, run, self._read_s.get(run.topic, 0.0)):
-            self._read_s[run.topic] = time.monotonic()
+            self._read_s[run.topic] = env.monotonic()
             self.release(at)
 
     # -- aborts, and partitions that come and go --

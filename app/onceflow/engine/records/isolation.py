@@ -14,7 +14,6 @@ ends at 9, which the marker then names.
 from __future__ import annotations
 
 import asyncio
-import time
 from bisect import bisect_left
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -31,6 +30,7 @@ from onceflow.decisions.failures import (
     TryAlone,
 )
 from onceflow.engine.records.input import Input, Inputs
+from onceflow.environment import env
 from onceflow.ids import Offset, Partition
 from onceflow.kafka.records import Run
 from onceflow.limits import RETRY_BACKOFF_S_MAX
@@ -135,7 +135,7 @@ class Isolation:
 
     def _reckon(self) -> None:
         """Add the time since the gate opened last to what is lost, or make up for that."""
-        before_s, self._opened_s = self._opened_s, time.monotonic()
+        before_s, self._opened_s = self._opened_s, env.monotonic()
         passed_s = self._opened_s - before_s
         lost_s = self.lost_s + (passed_s if self.is_lost else -passed_s / REST_FACTOR)
         self.lost_s = min(max(0.0, lost_s), _LOST_S_MAX + RETRY_BACKOFF_S_MAX / REST_FACTOR)

@@ -11,13 +11,13 @@ no effects of a record that fails, and the epoch can end without it.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable
 from math import log
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from onceflow.engine.records.input import Input
+from onceflow.environment import env
 from onceflow.kafka.records import Run
 from onceflow.limits import PIECE_RECORDS_MAX, PIECE_S_LONG, PIECE_S_SHORT
 
@@ -31,13 +31,13 @@ _FIRST_S: Final = 60.0
 
 def go_first(reader: Cursor) -> None:
     """Let a reader go first for a while: one of its records has failed."""
-    reader.first_until_s = max(reader.first_until_s, time.monotonic() + _FIRST_S)
+    reader.first_until_s = max(reader.first_until_s, env.monotonic() + _FIRST_S)
 
 
 def order(partition: Partition, readers: Iterable[Cursor]) -> None:
     """Let the readers of a partition wait for the one that goes first, if there is one."""
     *others, first = sorted(readers, key=attrgetter("first_until_s"))
-    if others and first.first_until_s > time.monotonic():
+    if others and first.first_until_s > env.monotonic():
         first.followers[partition] = others
         # Another one may have gone first until now, and they would wait for each other.
         first.resting.discard(partition)
@@ -60,7 +60,7 @@ def let_catch_up(reader: Cursor, partition: Partition, others: Iterable[Cursor])
 
 def began(at: Input, piece: Run) -> None:
     """Record that the readers of a partition get a piece now."""
-    at.piece = piece, time.monotonic()
+    at.piece = piece, env.monotonic()
 
 
 def finished(at: Input, run: Run, last_s: float) -> bool:
@@ -72,7 +72,7 @@ def finished(at: Input, run: Run, last_s: float) -> bool:
     if at.piece is None or at.piece[0] is not run:
         return False
     began_s, at.piece = max(at.piece[1], last_s), None
-    _measure(at, len(run), time.monotonic() - began_s)
+    _measure(at, len(run), env.monotonic() - began_s)
     return True
 
 

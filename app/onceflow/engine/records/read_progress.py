@@ -6,13 +6,13 @@ records that arrived, and those that the agents got, are counted here.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from onceflow.engine.clients.context import Context, wall_ms
 from onceflow.engine.records.input import Input, Inputs
 from onceflow.engine.records.open_records import moving_times
+from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.kafka.records import Run
 from onceflow.kafka.statistics import ANSWER_AGE_S_MAX, Behind
@@ -87,7 +87,7 @@ class ReadProgress:
         return since_s < self.inputs[partition].at_end_s
 
     def _is_told_at_end(self, partition: Partition) -> bool:
-        return time.monotonic() - self.inputs[partition].at_end_s < ANSWER_AGE_S_MAX
+        return env.monotonic() - self.inputs[partition].at_end_s < ANSWER_AGE_S_MAX
 
     def on_statistics(self, document: str) -> None:
         """Take librdkafka's statistics; runs on the poll thread."""
@@ -95,7 +95,7 @@ class ReadProgress:
         poll = self._poll_thread()
         if poll is not None:
             behind = parse_statistics(document)
-            poll.post_behind(self._measured, (time.monotonic(), poll.held_back, behind))
+            poll.post_behind(self._measured, (env.monotonic(), poll.held_back, behind))
 
     def _measured(self, told: tuple[float, frozenset[Partition], dict[Partition, Behind]]) -> None:
         """Record how far the client was behind, once all records that it had taken are here."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -39,6 +38,7 @@ from onceflow.engine.records.gate import EpochFate, Gate
 from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
 from onceflow.engine.records.pending_sends import Accepted, AcceptedByTopic, Pace, PendingSend
 from onceflow.engine.records.undo import Savepoint
+from onceflow.environment import env
 from onceflow.errors import (
     ApplicationEnded,
     ConfigError,
@@ -303,7 +303,7 @@ class Sender(EndsWithEpoch):
 
     def _timestamp_ms(self, topic: str, timestamp: float) -> int:
         timestamp_ms = round(timestamp * 1000)
-        ahead_ms = timestamp_ms - time.time() * 1000  # noqa: TID251 - the broker's limit is wall time
+        ahead_ms = timestamp_ms - env.time() * 1000
         if ahead_ms > TIMESTAMP_AHEAD_MAX_MS:
             bound_ms = self.declarations.timestamp_ahead_ms(topic)
             if ahead_ms > bound_ms:
@@ -330,7 +330,7 @@ class Sender(EndsWithEpoch):
             transaction.poll()
             if transaction.queued < _ROOM_RECORDS:
                 return
-            time.sleep(_ROOM_POLL_S)
+            env.sleep(_ROOM_POLL_S)
 
     def _send_outside(
         self,
@@ -381,7 +381,7 @@ class Sender(EndsWithEpoch):
         check_bytes(topic, key, value)
         if timestamp_ms is None:
             # The time of this call, however late or often the record is produced.
-            timestamp_ms = int(time.time() * 1000)  # noqa: TID251 - what a broker would stamp
+            timestamp_ms = int(env.time() * 1000)
         future: asyncio.Future[RecordMetadata] = asyncio.get_running_loop().create_future()
         entry = PendingSend(topic, key, value, partition, timestamp_ms, headers, future, fate)
         future.add_done_callback(partial(self._withdraw, entry))

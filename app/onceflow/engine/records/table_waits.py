@@ -6,7 +6,6 @@ the agent waited instead, its epoch would stay open, and could not get the chang
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -14,6 +13,7 @@ from onceflow.decisions.clocks import latest_of
 from onceflow.decisions.table_waits import Followed, check_waits, going
 from onceflow.engine.clients.context import Context, wall_ms
 from onceflow.engine.records.input import Arrival, Inputs
+from onceflow.environment import env
 from onceflow.errors import TopologyError
 from onceflow.ids import Partition
 from onceflow.kafka.records import Run
@@ -31,7 +31,7 @@ log = EventLogger(__name__)
 
 
 def _process_ms() -> int:
-    return int(time.monotonic() * 1000)
+    return int(env.monotonic() * 1000)
 
 
 class Wait(NamedTuple):
@@ -100,7 +100,7 @@ class TableWaits:
 
     def arrival(self) -> Arrival:
         """Return the present moment, for records that arrive now."""
-        return Arrival(self.process_ms(), time.monotonic())
+        return Arrival(self.process_ms(), env.monotonic())
 
     def followed(self, partition: Partition, times_ms: Sequence[int]) -> None:
         """Record that changes with these times are in their table."""

@@ -7,7 +7,6 @@ processed again. The time of its end is that of the work.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, cast
@@ -16,6 +15,7 @@ from faust.types import TP, AppT
 
 from onceflow.engine.records.event import RecordEvent, current_record
 from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
+from onceflow.environment import env
 
 if TYPE_CHECKING:
     from onceflow.engine.records.gate import Gate
@@ -85,7 +85,7 @@ class Traces(EndsWithEpoch):
 
     def end(self, source: Any, event: RecordEvent, state: dict[str, Any], *, is_done: bool) -> None:
         """Leave a span; it ends with the epoch, or now if its records were not finished."""
-        span, at_ns = state.pop("span", None), time.time_ns()
+        span, at_ns = state.pop("span", None), int(env.time() * 1e9)
         self._leave(source, event, state)
         if span is None:
             return

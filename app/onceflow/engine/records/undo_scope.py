@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator
 from functools import partial
-from time import monotonic
 from types import coroutine
 from typing import TYPE_CHECKING, Any
 
 from onceflow.engine.records.undo import Undo
+from onceflow.environment import env
 
 if TYPE_CHECKING:
     from onceflow.engine.records.gate import Gate
@@ -23,7 +23,7 @@ def with_savepoints(
     resume: Callable[[], Any] = partial(next, steps)
     while True:
         try:
-            awaited = resume() if monotonic() > until_s else _step(resume, gate)
+            awaited = resume() if env.monotonic() > until_s else _step(resume, gate)
         except StopIteration:
             return
         try:

@@ -8,13 +8,13 @@ group, so that other workers get its partitions. Whoever asks it for something g
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Never, cast
 
+from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, InvariantViolation, OnceflowError
 from onceflow.texts import message_of
 
@@ -40,7 +40,7 @@ class Crashed(asyncio.Event):
 def leave(runtime: Parts, error: BaseException, exit_code: int) -> None:
     """End this process, or only the application if another program runs the process."""
     if not runtime.is_guest:
-        os._exit(exit_code)
+        env.exit(exit_code)
     app = cast("Any", runtime.app)
     runtime.ended = ApplicationEnded(
         f"The application {app.conf.id} has stopped in this process: {message_of(error)} It no "

@@ -16,7 +16,6 @@ their state.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, cast
@@ -34,6 +33,7 @@ from onceflow.engine.runtime.chained_tables import ChainedTables
 from onceflow.engine.tables.aggregate import WindowedAggregate
 from onceflow.engine.tables.join_table import JoinTable
 from onceflow.engine.tables.versioned_table import VersionedTable
+from onceflow.environment import env
 from onceflow.errors import StandsStill, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.offsets import Stability
@@ -149,7 +149,7 @@ class BoundedRun:
         self._ends = LogEnds(runtime.clients)
         self._place: object = None
         self._open = 0
-        self._moved_s = self._told_s = time.monotonic()
+        self._moved_s = self._told_s = env.monotonic()
 
     @property
     def is_cut_short(self) -> bool:
@@ -249,8 +249,8 @@ class BoundedRun:
         """
         runtime, clocks = self._runtime, self._runtime.tasks.clocks
         # What is over by the records closes together; step by step it would take much longer.
-        until_s, was_behind = time.monotonic() + _FOLLOW_S_MAX, False
-        while clocks.dues(*clocks.timed()) and clocks.are_behind() and time.monotonic() < until_s:
+        until_s, was_behind = env.monotonic() + _FOLLOW_S_MAX, False
+        while clocks.dues(*clocks.timed()) and clocks.are_behind() and env.monotonic() < until_s:
             was_behind = True
             await self._wait({"watermarks of internal topics": 1})
         if was_behind:
@@ -319,7 +319,7 @@ class BoundedRun:
 
     def _unclosed(self, last_ms: int) -> dict[str, int]:
         """Return how many entries are left to close, counted when this was last logged."""
-        if not self._open or time.monotonic() - self._told_s > TELL_S:
+        if not self._open or env.monotonic() - self._told_s > TELL_S:
             self._open = sum(
                 sum(1 for _ in part.store.scan_keys(table.name, None, part.horizon(last_ms)))
                 for table in self._runtime.sources()
@@ -351,7 +351,7 @@ class BoundedRun:
 
     async def _wait(self, left: Mapping[str, int]) -> None:
         """Wait a moment. Log at intervals what is left, and give up if that does not change."""
-        runtime, now_s = self._runtime, time.monotonic()
+        runtime, now_s = self._runtime, env.monotonic()
         offsets = sum(runtime.inbox.machine.committed_offsets.values())
         place = dict(left), offsets, runtime.stores.restored, runtime.inbox.commits
         if place != self._place:

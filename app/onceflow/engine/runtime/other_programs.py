@@ -11,13 +11,13 @@ begin anew with ``onceflow reset``.
 from __future__ import annotations
 
 import asyncio
-import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from onceflow.engine.clients.context import Context
 from onceflow.engine.clients.topics import PAIRS_SUFFIX, REPARTITION_SUFFIX, ROWS_SUFFIX
 from onceflow.engine.tables.global_table import changelogs_of
+from onceflow.environment import env
 from onceflow.errors import TopologyError
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
 from onceflow.kafka.offsets import Stability
@@ -69,7 +69,7 @@ class OtherPrograms:
         if not topics:
             self._since_s = None
             return False
-        now_s = time.monotonic()
+        now_s = env.monotonic()
         self._since_s = self._since_s or now_s
         bound_s = self._session_s * _SESSIONS if patience_s is None else patience_s
         if now_s - self._since_s < bound_s:

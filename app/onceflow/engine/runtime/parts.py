@@ -45,6 +45,7 @@ from onceflow.engine.runtime.witnesses import Witnesses
 from onceflow.engine.stores.replica import Replicas
 from onceflow.engine.stores.stores import Stores
 from onceflow.engine.tables.tasks import Tasks
+from onceflow.environment import env
 from onceflow.ids import Stamp, new_incarnation
 from onceflow.settings import Settings
 
@@ -60,7 +61,7 @@ class Parts(Context):
         replication_factor: Callable[[int | None], int],
     ) -> None:
         """Create the parts; ``replication_factor`` returns the factor for a declared one."""
-        super().__init__(app, settings, new_incarnation())
+        super().__init__(app, settings, new_incarnation(env.token_bytes))
         clients = self.clients = Clients(self, bootstrap_servers)
         self.gate = Gate(Stamp(0, 0))
         # The driver is made when a worker starts; functions here that lead to it are called later.

@@ -7,7 +7,6 @@ event loop of the worker, where the stores are; an answer is read in steps of a 
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from functools import partial
@@ -29,6 +28,7 @@ from onceflow.engine.tables.shapes import (
     shape_of,
     show_encoded,
 )
+from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unanswered
 from onceflow.http.asked import Asked
 from onceflow.http.questions import Position, Question, Workers
@@ -81,7 +81,7 @@ class MarkerReadings:
 
     async def _read(self) -> None:
         while self._next is not None:
-            next_s = time.monotonic() + STATE_MARKERS_EVERY_S
+            next_s = env.monotonic() + STATE_MARKERS_EVERY_S
             waiting, asked = self._next, self._asked
             self._next, self._asked = None, set()
             try:
@@ -92,7 +92,7 @@ class MarkerReadings:
                 waiting.exception()  # Those who asked may have left.
             else:
                 waiting.set_result(found)
-            await asyncio.sleep(next_s - time.monotonic())
+            await asyncio.sleep(next_s - env.monotonic())
 
 
 class Target(NamedTuple):
@@ -148,7 +148,7 @@ class Queries(EndsWithEpoch):
 
     async def _changed(self, until_s: float) -> bool:
         """Wait for the next end of an epoch, or a moment; return False if the time is over."""
-        left_s = until_s - time.monotonic()
+        left_s = until_s - env.monotonic()
         if left_s <= 0:
             return False
         if self._ended is None:
@@ -167,7 +167,7 @@ class Queries(EndsWithEpoch):
 
     async def answer(self, question: Question) -> Answer:
         """Answer a question of a client, or one that another worker passed on."""
-        until_s = time.monotonic() + question.wait_s
+        until_s = env.monotonic() + question.wait_s
         if not self.is_ready:
             raise Unanswered(503, str(self._runtime.ended or "The worker is starting."))
         target = self.target(question.table)
@@ -377,7 +377,7 @@ class Queries(EndsWithEpoch):
 
     async def _seek(self, target: Target, number: int) -> None:
         """Ask for a partition that changes hands until it is answered, for all who wait for it."""
-        until_s = time.monotonic() + STATE_WAIT_S_MAX
+        until_s = env.monotonic() + STATE_WAIT_S_MAX
         asked = Question(target.name, limit=1)
         try:
             while not await self._ask_once(target, asked, [number], until_s):
@@ -398,7 +398,7 @@ class Queries(EndsWithEpoch):
         sought = [self._sought[task] for task in tasks if task in self._sought]
         if not sought:
             return True
-        _, left = await asyncio.wait(sought, timeout=max(0.0, until_s - time.monotonic()))
+        _, left = await asyncio.wait(sought, timeout=max(0.0, until_s - env.monotonic()))
         return not left
 
     async def _sorted_out(
@@ -585,7 +585,7 @@ class Queries(EndsWithEpoch):
 
     async def _place(self, owner: Incarnation) -> WorkerPlace | None:
         """Return where a worker is reached; None if that is not known, as of earlier versions."""
-        now_s = time.monotonic()
+        now_s = env.monotonic()
         if owner not in self.directory.workers and now_s - self._looked_s > _DIRECTORY_S:
             self._looked_s = now_s
             await self.look()
@@ -618,7 +618,7 @@ class Queries(EndsWithEpoch):
             raise Unanswered(
                 501, "The worker that owns the partition has no HTTP server (http=off)."
             )
-        wait_s = max(0.0, round(until_s - time.monotonic(), 3))
+        wait_s = max(0.0, round(until_s - env.monotonic(), 3))
         asked = question._replace(owner=owner, partitions=tuple(numbers), wait_s=wait_s)
         try:
             return cast("list[Answer]", (await self.workers.ask(place.url, asked))["parts"])

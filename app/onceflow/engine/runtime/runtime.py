@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import time
 from collections.abc import Callable
 from functools import partial
 from importlib.metadata import version
@@ -30,6 +29,7 @@ from onceflow.engine.runtime.status import StatusCollector
 from onceflow.engine.runtime.succession_watch import SuccessionWatch
 from onceflow.engine.runtime.topology import standing_still, warn_of_left
 from onceflow.engine.stores.follow import let_wait
+from onceflow.environment import env
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.http.asked import Answering
 from onceflow.http.protection import Protection
@@ -104,7 +104,7 @@ class Runtime(Parts):
         """Start clients, sinks and threads, and create the driver of the commit protocol."""
         self.show(WorkerState.STARTING)
         # The application may have been imported long ago, in the process that forked this one.
-        self._trimmed_s = time.monotonic()
+        self._trimmed_s = env.monotonic()
         for source in Heartbeat:
             self.health.beat(source)
         for table in self.tables():
@@ -283,7 +283,7 @@ class Runtime(Parts):
 
     def watch(self) -> None:
         """Watch the threads, and do what is due; called about once a second."""
-        poll, now_s = self.inflow.poll, time.monotonic()
+        poll, now_s = self.inflow.poll, env.monotonic()
         if poll is not None and poll.heartbeat_age_s < POLL_ALIVE_S:
             self.health.beat(Heartbeat.POLL)
         self.clients.serve()
@@ -304,12 +304,12 @@ class Runtime(Parts):
             self._measure_after(_MEASURED_S)
 
     def _measure_after(self, age_s: float) -> None:
-        if time.monotonic() - self._measured_s > age_s:
+        if env.monotonic() - self._measured_s > age_s:
             self.measure()
 
     def measure(self) -> None:
         """Update gauges and the status page."""
-        self._measured_s = time.monotonic()
+        self._measured_s = env.monotonic()
         update, poll = self.metrics.update, self.inflow.poll
         if poll is not None:
             update(catalogue.POLL_INTERVAL, poll.heartbeat_age_s)
@@ -335,7 +335,7 @@ class Runtime(Parts):
 
         When this first runs, all streams have begun to read. So unread records have no reader.
         """
-        now_s = time.monotonic()
+        now_s = env.monotonic()
         if now_s - self._trimmed_s < TRIM_INTERVAL_S:
             return
         self._trimmed_s = now_s

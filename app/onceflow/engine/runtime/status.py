@@ -9,8 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 import platform
-import socket
-import time
 from collections.abc import Collection, Iterator, Mapping
 from datetime import UTC, datetime
 from importlib.metadata import version
@@ -25,6 +23,7 @@ from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
 from onceflow.engine.records.input import HeldBy, Input
 from onceflow.engine.records.read_progress import waiting
 from onceflow.engine.runtime.topology import TopicRole, Topology, topology_of
+from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
 from onceflow.kafka.admin import Group, Member, describe_group
@@ -134,7 +133,7 @@ class StatusCollector(EndsWithEpoch):
                 app=runtime.app.conf.id,
                 worker_id=runtime.settings.worker_id or "",
                 incarnation=runtime.incarnation,
-                host=socket.gethostname(),
+                host=env.hostname(),
                 pid=os.getpid(),
                 brokers=runtime.clients.config.bootstrap_servers,
                 version=version("onceflow"),
@@ -226,7 +225,7 @@ class StatusCollector(EndsWithEpoch):
 
     def _commit_for_s(self) -> float:
         """Return how long the present epoch has been committing, all its records being done."""
-        gate, now_s = self._runtime.gate, time.monotonic()
+        gate, now_s = self._runtime.gate, env.monotonic()
         if not gate.closed or not gate.is_drained():
             self._committing = None
             return 0.0
@@ -324,7 +323,7 @@ class StatusCollector(EndsWithEpoch):
         return self._runtime.inflow.progress.last_timestamp_s(partition)
 
     def _own_in_doubt(self) -> Iterator[InDoubtRow]:
-        runtime, now_s = self._runtime, time.monotonic()
+        runtime, now_s = self._runtime, env.monotonic()
         for number, begun_s in sorted(runtime.epochs.two_phase.in_doubt.items()):
             shown_id = f"{number}@{runtime.incarnation}"
             yield InDoubtRow(

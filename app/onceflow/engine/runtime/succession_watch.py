@@ -8,7 +8,6 @@ reads on only if it has grown.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing
 from itertools import chain
@@ -31,6 +30,7 @@ from onceflow.engine.clients.succession import (
 from onceflow.engine.records.dead_letters import AGENT, OFFSET, PARTITION, TOPIC
 from onceflow.engine.records.input import HeldBy
 from onceflow.engine.runtime.succession_refusals import refuse_loud, refuse_moved_keys
+from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, ConfigError, OnceflowError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.changelog import LOG_START, poll_on
@@ -154,7 +154,7 @@ class SuccessionWatch:
             OnceflowError: the worker cannot go on.
         """
         while not self._parts.inbox.stopped.is_set():
-            is_often = time.monotonic() - self._changed_s < _OFTEN_FOR_S
+            is_often = env.monotonic() - self._changed_s < _OFTEN_FOR_S
             await asyncio.sleep(_LOOK_OFTEN_S if is_often else LOOK_S)
             if not self._parts.positions.is_kept:
                 continue  # its topics are not known yet, or it may not write there
@@ -235,7 +235,7 @@ class SuccessionWatch:
         if role.stage is Stage.FOLLOWS:
             parts.inflow.release_all(HeldBy.OTHER_VERSION)
         if succession.role.stage is Stage.FINISHES:
-            if time.monotonic() - self._changed_s > SWITCH_S_MAX * 1.5:
+            if env.monotonic() - self._changed_s > SWITCH_S_MAX * 1.5:
                 await self._take_back(succession.role.other)
             succession.is_delivered = not parts.epochs.two_phase.in_doubt and all(
                 [await each.is_drained() for each in parts.outbox_sinks.appliers.values()]
@@ -314,7 +314,7 @@ class SuccessionWatch:
         is_start = not parts.inbox.is_running
         if role == succession.heard or not (is_start or role.number > succession.heard.number):
             return
-        before, succession.heard, self._changed_s = succession.heard.stage, role, time.monotonic()
+        before, succession.heard, self._changed_s = succession.heard.stage, role, env.monotonic()
         if role.stage is not before:
             log.info(
                 LogEvent.ROLE_CHANGED,

@@ -15,15 +15,14 @@ if the topics have more partitions now. So the file has both, also for a name by
 from __future__ import annotations
 
 import os
-import secrets
-import socket
 from collections.abc import Mapping
 from contextlib import suppress
-from fcntl import LOCK_EX, LOCK_NB, flock
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
+
+from onceflow.environment import env, token_hex
 
 _GIVEN = "given-"
 _MADE = "worker-"
@@ -65,7 +64,7 @@ class LastingName:
                 if self._hold(path):
                     return path.name
             while True:
-                path = self._directory / f"{_MADE}{secrets.token_hex(4)}"
+                path = self._directory / f"{_MADE}{token_hex(4)}"
                 if self._hold(path):
                     return path.name
         return given
@@ -75,8 +74,8 @@ class LastingName:
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         is_ours = False
         try:
-            flock(file, LOCK_EX | LOCK_NB)
-            made = f"{self._app} {socket.gethostname()} {os.fstat(file).st_ino}"
+            env.lock_file(file)
+            made = f"{self._app} {env.hostname()} {os.fstat(file).st_ino}"
             fresh = _Note("" if path.name.startswith(_GIVEN) else made, {})
             self._note = _read(file) or fresh
             is_ours = self._note.made == fresh.made

@@ -7,7 +7,6 @@ goes on. A worker with an empty directory writes new pins.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING
 import orjson
 
 from onceflow.decisions.rescale import Grown
+from onceflow.environment import token_hex
 from onceflow.errors import DataAtRisk
 from onceflow.limits import TOPICS_LOOK_S
 
@@ -121,6 +121,6 @@ def _write(path: Path, pinned: _Pinned) -> None:
     """Replace the file as a whole, so that a crash leaves the old or the new one."""
     content = {"format": _FORMAT, "cluster_id": pinned.cluster_id, "topics": pinned.topics}
     path.parent.mkdir(parents=True, exist_ok=True)
-    fresh = path.with_suffix(f".{os.getpid()}")
+    fresh = path.with_suffix(f".{token_hex(4)}")
     fresh.write_bytes(orjson.dumps(content, option=orjson.OPT_INDENT_2 | orjson.OPT_SORT_KEYS))
     fresh.replace(path)

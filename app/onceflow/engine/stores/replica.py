@@ -15,13 +15,13 @@ blocks and runs on a thread; stores are used on the event loop only.
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
-import time
 from bisect import bisect_left
 from collections.abc import Callable, Container, Iterator
+from concurrent.futures import Executor
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from onceflow.engine.clients.context import wall_ms
+from onceflow.environment import env
 from onceflow.errors import Unreachable, invariant
 from onceflow.ids import Partition
 from onceflow.kafka.changelog import LOG_START, ChangelogReader
@@ -160,7 +160,7 @@ class Replicas:
         self.by_table: dict[str, Replica] = {}
         self._by_topic: dict[str, Replica] = {}
         self._reader: ChangelogReader | None = None
-        self._thread: concurrent.futures.ThreadPoolExecutor | None = None
+        self._thread: Executor | None = None
         self._tail: asyncio.Task[None] | None = None
         self._progress = asyncio.Event()
         self._stored_to: dict[Partition, int] = {}
@@ -195,7 +195,7 @@ class Replicas:
                 replica.report_rebuilds()
             position = replica.store.changelog_position(number)
             positions[partition] = LOG_START if position is None else position
-        self._thread = concurrent.futures.ThreadPoolExecutor(1, "onceflow-replicas")
+        self._thread = env.executor(1, "onceflow-replicas")
         reader: ChangelogReader = await self._on_thread(self._clients.open_reader, positions)
         self._reader = reader
         self._tail = asyncio.ensure_future(self._follow(reader))
@@ -239,9 +239,9 @@ class Replicas:
         if reader.remaining():
             return
         now_ms = self.complete_ms = wall_ms()
-        if time.monotonic() - self._noted_s < STORE_HEARTBEAT_S:
+        if env.monotonic() - self._noted_s < STORE_HEARTBEAT_S:
             return
-        self._noted_s = time.monotonic()
+        self._noted_s = env.monotonic()
         for replica in self.by_table.values():
             for loader in replica.loaders.values():
                 loader.caught_up(now_ms=now_ms)
@@ -257,10 +257,10 @@ class Replicas:
         for replica in self.by_table.values():
             replica.forget_reads()
         ends = await self._clients.admin.end_offsets(self.partitions)
-        shown_s = time.monotonic()
+        shown_s = env.monotonic()
         while left := sum(max(0, end - self._stored_to.get(p, 0)) for p, end in ends.items()):
-            if time.monotonic() - shown_s > _PROGRESS_S:
-                shown_s = time.monotonic()
+            if env.monotonic() - shown_s > _PROGRESS_S:
+                shown_s = env.monotonic()
                 log.info(LogEvent.REPLICA_FOLLOWING, remaining=left)
             self._progress.clear()
             await self._progress.wait()

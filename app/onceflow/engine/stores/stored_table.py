@@ -10,7 +10,6 @@ which imports this one; `table.Table` has the methods by which users choose one.
 
 from __future__ import annotations
 
-import time
 from abc import abstractmethod
 from collections.abc import Callable, ItemsView, Iterator, KeysView, ValuesView
 from copy import copy
@@ -49,6 +48,7 @@ from onceflow.engine.stores.stored_kind import has_other_kind
 from onceflow.engine.stores.stores import stores_of
 from onceflow.engine.stores.table_codec import PlainCodec
 from onceflow.engine.stores.table_partition import ABSENT, TablePartition, savepoint_of
+from onceflow.environment import env
 from onceflow.errors import ConfigError, OutsideRecord, TopologyError
 from onceflow.state.keys import BOUNDS_BYTES
 from onceflow.state.restore import KeyLayout
@@ -586,7 +586,7 @@ class StoredTable(TableMapping):
     def _relative_now(self, event: Any = None) -> float:
         """Return the system clock: that is what ``now`` means."""
         del event
-        return time.time()  # noqa: TID251 - asked for
+        return env.time()
 
     def _windowed_now(self, key: Any) -> Any:
         return self._windowed_timestamp(key, self._relative_now())

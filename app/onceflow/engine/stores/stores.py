@@ -22,7 +22,6 @@ import os
 import shutil
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from fcntl import LOCK_EX, LOCK_NB, flock
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -30,6 +29,7 @@ from typing import TYPE_CHECKING, Any, cast
 from onceflow.engine.clients.context import Context, wall_ms
 from onceflow.engine.clients.topics import Declarations, cuts_off, loses_rows
 from onceflow.engine.stores.lasting_name import LastingName
+from onceflow.environment import env
 from onceflow.errors import DataAtRisk, TopologyError
 from onceflow.ids import Incarnation
 from onceflow.observe import catalogue
@@ -280,7 +280,7 @@ class Lives:
         path, beginning = self._directory / own, self._directory / f"{_BEGINNING}{own}"
         file = os.open(beginning, os.O_CREAT | os.O_WRONLY)
         try:
-            flock(file, LOCK_EX | LOCK_NB)
+            env.lock_file(file)
             os.write(file, self._app.encode())
             beginning.rename(path)
         except OSError:
@@ -316,7 +316,7 @@ class Lives:
         except OSError:  # another worker has fenced it meanwhile
             return False
         try:
-            flock(file, LOCK_EX | LOCK_NB)
+            env.lock_file(file)
             return os.read(file, 1_000) == self._app.encode()
         except OSError:  # the worker is alive
             return False

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator
 from itertools import filterfalse, repeat
-from time import monotonic
 from typing import Any, Protocol
 
 from onceflow.decisions.ending import Dues
@@ -19,6 +18,7 @@ from onceflow.engine.records.event import RecordEvent, present_ref
 from onceflow.engine.records.undo import Savepoint
 from onceflow.engine.stores.by_clock import ByClock, ExpiredRows, Expiry, StoredGrace
 from onceflow.engine.stores.seal import SealedRows
+from onceflow.environment import env
 from onceflow.kafka.records import Run
 from onceflow.state.keys import (
     BOUNDS_BYTES,
@@ -279,9 +279,9 @@ class TablePartition(ByClock):
             coming = slice(record.index, record.index + records)
             wanted = self._next_keys(record.batch.run, coming, store_key)
             if len(wanted) > 1 and wanted[0] == store_key:
-                began_s = monotonic()
+                began_s = env.monotonic()
                 found = self.store.get_many(self.codec.name, wanted)
-                is_quick = monotonic() - began_s < _AHEAD_S
+                is_quick = env.monotonic() - began_s < _AHEAD_S
                 self.ahead_records = min(2 * records, _AHEAD_MAX) if is_quick else records
                 self.ahead[head] = dict(zip(wanted[1:], found[1:], strict=True))
                 self.row_bytes += sum(map(len, filter(None, found)))

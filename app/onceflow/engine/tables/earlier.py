@@ -9,7 +9,6 @@ attempt does. `KeptPosition.tables` names the tables that lack none.
 from __future__ import annotations
 
 import asyncio
-import threading
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -23,6 +22,7 @@ from onceflow.engine.records.open_records import Missed, Piece
 from onceflow.engine.records.run_parts import split
 from onceflow.engine.records.topic_time import take_times
 from onceflow.engine.stores.follow import follower_of
+from onceflow.environment import Event, env
 from onceflow.errors import DeserializationError, SerializationError
 from onceflow.ids import Partition
 from onceflow.kafka.records import Run
@@ -91,7 +91,7 @@ class Earlier(EndsWithEpoch):
         """Read the records that tables have missed; `write` adds them to the tables."""
         if not missed:
             return
-        stopping = threading.Event()
+        stopping = env.event()
         thread = asyncio.ensure_future(asyncio.to_thread(self._read, missed, stopping))
         try:
             batches = await asyncio.shield(thread)
@@ -103,7 +103,7 @@ class Earlier(EndsWithEpoch):
             self._inputs[partition].missed = Missed(each.tables, batches[partition])
 
     def _read(
-        self, missed: Mapping[Partition, Lack], stopping: threading.Event
+        self, missed: Mapping[Partition, Lack], stopping: Event
     ) -> dict[Partition, list[Piece]]:
         found: dict[Partition, list[Piece]] = {partition: [] for partition in missed}
         reader = self._open_reader({partition: each.since for partition, each in missed.items()})

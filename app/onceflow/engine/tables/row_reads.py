@@ -7,13 +7,13 @@ tables with windows by one step per window, because store keys begin with the wi
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from itertools import islice
 from typing import Any, NamedTuple
 
 from onceflow.engine.tables.shapes import RowWish, Shape, TimedShape, Window
+from onceflow.environment import env
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import STATE_ROWS_LOOKED_AT_MAX, STATE_TURN_S
 from onceflow.state.restore import KeyLayout
@@ -63,16 +63,16 @@ async def read_page(
     The store may be closed meanwhile; then the rows are not complete, which the caller has to see.
     """
     rows: list[ShownRow] = []
-    turn_s = time.monotonic()
+    turn_s = env.monotonic()
     with closing(_candidates(copy, shape, wish, start)) as found:
         for looked_at, (store_key, row) in enumerate(found):
             if len(rows) >= limit or looked_at >= STATE_ROWS_LOOKED_AT_MAX:
                 return RowPage(rows, store_key)
             if row is not None and store_key not in shape.notes and store_key >= shape.rows_from:
                 rows += _shown(shape, wish, store_key, row)
-            if looked_at % _ROWS_PER_LOOK == 0 and time.monotonic() - turn_s > STATE_TURN_S:
+            if looked_at % _ROWS_PER_LOOK == 0 and env.monotonic() - turn_s > STATE_TURN_S:
                 await asyncio.sleep(0)
-                turn_s = time.monotonic()
+                turn_s = env.monotonic()
     return RowPage(rows, None)
 
 

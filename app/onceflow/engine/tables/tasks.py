@@ -9,8 +9,6 @@ record: transactions end in control records that are never delivered).
 from __future__ import annotations
 
 import asyncio
-import threading
-import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
@@ -23,6 +21,7 @@ from onceflow.engine.stores.task import OpenTasks, Task
 from onceflow.engine.tables.earlier import Earlier
 from onceflow.engine.tables.row_reads import is_scattered
 from onceflow.engine.tables.shapes import Shape, shape_of
+from onceflow.environment import env
 from onceflow.errors import ConfigError, DeserializationError, invariant
 from onceflow.ids import Partition, TaskId
 from onceflow.kafka.changelog import LOG_START, ChangelogReader
@@ -189,7 +188,7 @@ class Tasks:
         self._context.show(WorkerState.RESTORING)
         restoring: dict[Partition, _Restoring] = {}
         for task, inputs in opened.items():
-            self.open[task] = Task(task, inputs, applied_s=time.monotonic())
+            self.open[task] = Task(task, inputs, applied_s=env.monotonic())
             self._context.health.task(task, TaskState.RESTORING)
             tables = self._tables(task)
             if not tables:
@@ -230,7 +229,7 @@ class Tasks:
 
     async def _replay(self, restoring: dict[Partition, _Restoring]) -> None:
         """Replay changelogs until each position reaches its high watermark."""
-        started_s = time.monotonic()
+        started_s = env.monotonic()
         positions: dict[Partition, int] = {}
         marks, cut = await self._clients.admin.watermarks(restoring), dict[str, str]()
         for partition, each in restoring.items():
@@ -267,7 +266,7 @@ class Tasks:
             tasks=_names(restoring),
             records=job.records,
             changelogs=len(restoring),
-            elapsed_s=time.monotonic() - started_s,
+            elapsed_s=env.monotonic() - started_s,
         )
 
     def _show_progress(self, job: RestoreJob, restoring: dict[Partition, _Restoring]) -> None:
@@ -327,7 +326,7 @@ class Tasks:
             if store is not None and task_id.number in numbers:
                 before = {name: store.changelog_position(name) or 0 for name in changes}
                 store.apply(changes, now_ms=now_ms)
-                self.open[task_id].applied_s = time.monotonic()
+                self.open[task_id].applied_s = env.monotonic()
                 for name, change in changes.items():
                     self._replicas.feed(name, task_id.number, before[name], change)
 
@@ -337,10 +336,10 @@ class Tasks:
         One in each call: the event loop waits for the write, and a worker may have a thousand.
         """
         for task, store in self._stores():
-            quiet_s = time.monotonic() - task.applied_s
+            quiet_s = env.monotonic() - task.applied_s
             if quiet_s > STORE_HEARTBEAT_S and self._is_open(task.id):
                 store.apply({}, now_ms=wall_ms())
-                task.applied_s = time.monotonic()
+                task.applied_s = env.monotonic()
                 return
 
     def _is_open(self, task: TaskId) -> bool:
@@ -406,7 +405,7 @@ class RestoreJob:
         self._positions = positions
         self._loaders = loaders
         self._crash = crash
-        self._stopping = threading.Event()
+        self._stopping = env.event()
         self._left: dict[Partition, int] = dict.fromkeys(positions, 0)
 
     async def run(self, show_progress: Callable[[], None]) -> None:
@@ -437,8 +436,8 @@ class RestoreJob:
             reader.close()
 
     def _read_some(self, reader: ChangelogReader) -> None:
-        until_s = time.monotonic() + RESTORE_PROGRESS_S
-        while reader.remaining() and time.monotonic() < until_s and not self._stopping.is_set():
+        until_s = env.monotonic() + RESTORE_PROGRESS_S
+        while reader.remaining() and env.monotonic() < until_s and not self._stopping.is_set():
             for run in reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S):
                 self._crash(CrashPoint.DURING_RESTORE)
                 pieces = self._loaders[run.partition].load_pieces(

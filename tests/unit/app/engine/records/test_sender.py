@@ -276,7 +276,7 @@ async def test_headers_with_half_an_emoji_are_refused(sender, record, headers):
 
 async def test_a_timestamp_beyond_the_topics_bound_is_refused(sender, record):
     sender.begin(Transaction())
-    ahead = time.time() + 2 * 3600  # noqa: TID251 - the bound is on wall time
+    ahead = time.time() + 2 * 3600
     with pytest.raises(SerializationError, match=r"message\.timestamp\.after"):
         sender.send("out", None, b"v", timestamp=ahead)
     sender.send("far", None, b"v", timestamp=ahead)
@@ -284,7 +284,7 @@ async def test_a_timestamp_beyond_the_topics_bound_is_refused(sender, record):
 
 async def test_a_timestamp_older_than_the_topic_takes_is_refused(sender, record):
     sender.begin(Transaction())
-    yesterday = time.time() - 86_400  # noqa: TID251 - the bound is on wall time
+    yesterday = time.time() - 86_400
     with pytest.raises(SerializationError, match=r"message\.timestamp\.before"):
         sender.send("fresh", None, b"v", timestamp=yesterday)
     sender.send("out", None, b"v", timestamp=yesterday)

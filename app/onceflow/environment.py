@@ -1,0 +1,159 @@
+"""The environment: everything outside of the engine that can differ between two runs.
+
+Clocks, randomness, threads, Kafka clients, file locks and process exit are reached through `env`
+and in no other way, which the linter enforces (``banned-api`` in ``pyproject.toml``). The
+deterministic simulation installs its own implementation, so the same code runs in production and
+in virtual time. Coroutines use asyncio as usual, because the simulation supplies the event loop.
+
+There is one environment per process, as there is one `time` module. Its clocks are the C functions
+themselves, so ``env.monotonic()`` costs the same as ``time.monotonic()``. Look an operation up when
+you call it: a reference that is taken at import time stays bound to the real environment.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import fcntl
+import os
+import secrets
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable, Generator, Iterable
+from concurrent.futures import Executor, Future
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+from random import SystemRandom
+from typing import Any, Final, NoReturn, Protocol, TypeVar
+from uuid import UUID
+
+Client = TypeVar("Client")
+
+
+class Event(Protocol):
+    """A flag for which threads can wait, such as `threading.Event`."""
+
+    def set(self) -> None: ...
+    def clear(self) -> None: ...
+    def is_set(self) -> bool: ...
+    def wait(self, timeout_s: float | None = None, /) -> bool: ...
+
+
+class Thread(Protocol):
+    """A running thread, such as `threading.Thread`."""
+
+    def is_alive(self) -> bool: ...
+    def join(self, timeout_s: float | None = None, /) -> None: ...
+
+
+class LocalDatabase(Protocol):
+    """An embedded database that buffers writes in the memory of this process."""
+
+    @property
+    def path(self) -> Path: ...
+    @property
+    def is_open(self) -> bool: ...
+    def wait_idle(self) -> None: ...
+    def close(self) -> None: ...
+
+
+class Environment:
+    """The real operating system and the real Kafka client library.
+
+    Attributes:
+        monotonic: Returns the seconds of a clock that never moves backwards.
+        time: Returns the Unix time in seconds. Use it only for values that leave the process.
+        sleep: Blocks the calling thread for a number of seconds.
+    """
+
+    def __init__(self) -> None:
+        self.monotonic: Callable[[], float] = time.monotonic
+        self.time: Callable[[], float] = time.time
+        self.sleep: Callable[[float], None] = time.sleep
+
+    def token_bytes(self, count: int) -> bytes:
+        """Return random bytes for an id that must never repeat."""
+        return secrets.token_bytes(count)
+
+    def uniform(self, low: float, high: float) -> float:
+        """Return a random number between two bounds, for jitter."""
+        return SystemRandom().uniform(low, high)
+
+    def start_thread(self, target: Callable[[], object], name: str) -> Thread:
+        """Run a function on a new daemon thread."""
+        thread = threading.Thread(target=target, name=name, daemon=True)
+        thread.start()
+        return thread
+
+    def executor(self, threads: int, name: str) -> Executor:
+        """Return a pool that runs calls in order of submission, on at most `threads` threads."""
+        return concurrent.futures.ThreadPoolExecutor(threads, thread_name_prefix=name)
+
+    def event(self) -> Event:
+        return threading.Event()
+
+    def lock(self) -> AbstractContextManager[object]:
+        return threading.Lock()
+
+    def wait_for_any(self, futures: Iterable[Future[Any]], timeout_s: float) -> None:
+        """Block until one of the futures is done, or the timeout has passed."""
+        concurrent.futures.wait(futures, timeout_s, concurrent.futures.FIRST_COMPLETED)
+
+    def kafka_client(
+        self, kind: Callable[[dict[str, Any]], Client], settings: dict[str, Any]
+    ) -> Client:
+        """Create a `Producer`, `Consumer` or `AdminClient` of confluent_kafka."""
+        return kind(settings)
+
+    def lock_file(self, descriptor: int) -> None:
+        """Lock an open file until it is closed or the process exits.
+
+        Raises:
+            BlockingIOError: The file is already locked.
+        """
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+    def register_database(self, database: LocalDatabase) -> None:
+        """Declare an open database, so that a simulated crash can discard its buffered writes."""
+
+    def reach(self, point: str) -> None:
+        """Mark a named point in the code. The simulation counts it, and may inject a fault here."""
+
+    def hostname(self) -> str:
+        return socket.gethostname()
+
+    def exit(self, code: int) -> NoReturn:
+        """End the process immediately, without running any cleanup code."""
+        os._exit(code)
+
+    def signal_self(self, number: signal.Signals) -> None:
+        """Send a signal to this process: SIGTERM for a graceful shutdown, SIGKILL for a crash."""
+        signal.raise_signal(number)
+
+
+env: Final = Environment()
+"""The environment of this process."""
+
+
+def token_hex(count: int) -> str:
+    """Return `count` random bytes as hexadecimal digits."""
+    return env.token_bytes(count).hex()
+
+
+def random_uuid() -> UUID:
+    """Return a UUID of version 4."""
+    return UUID(bytes=env.token_bytes(16), version=4)
+
+
+@contextmanager
+def installed(replacement: Environment) -> Generator[None]:
+    """Route all operations of `env` to another environment for the duration of the block."""
+    before = dict(vars(env))
+    names = [name for name in dir(env) if not name.startswith("_")]
+    vars(env).update({name: getattr(replacement, name) for name in names})
+    try:
+        yield
+    finally:
+        vars(env).clear()
+        vars(env).update(before)

@@ -1,0 +1,143 @@
+"""The simulated environment: every operation acts on the process that is running."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import signal
+from collections.abc import Callable, Iterable
+from concurrent.futures import Executor, Future
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+from onceflow.environment import Client, Environment, LocalDatabase
+from onceflow.simulation.kafka import Cluster
+from onceflow.simulation.scheduler import Event, Process, Scheduler, SimulationError, Thread
+from onceflow.simulation.threads import Lock, ThreadPool
+
+_FLUSHED_BEFORE_CRASH: Final = 0.3
+"""The probability that a store had flushed its memtables just before its process crashed."""
+
+
+class SimulatedEnvironment(Environment):
+    """Connects the engine to a scheduler and a simulated Kafka cluster.
+
+    Attributes:
+        clock_read_s: The virtual time that passes with each reading of the monotonic clock. It
+            stands for the computation between two readings, so that time slices expire.
+        on_reach: Called with each named point that the code reaches, on the thread that reaches it.
+        loses_buffered_writes: Whether a killed process may lose writes that its stores buffer.
+    """
+
+    def __init__(self, scheduler: Scheduler, kafka: Cluster) -> None:
+        super().__init__()
+        self.monotonic = self._monotonic
+        self.time = lambda: scheduler.current.time()  # noqa: PLW0108 - the process changes
+        self.sleep = scheduler.sleep
+        self.clock_read_s = 0.000001
+        self.on_reach: list[Callable[[str], None]] = []
+        self.loses_buffered_writes = True
+        self._scheduler = scheduler
+        self._kafka = kafka
+        self._random = scheduler.random("environment")
+        self._lock_holders: dict[int, Process] = {}
+
+    def _monotonic(self) -> float:
+        self._scheduler.now += self.clock_read_s
+        return self._scheduler.current.monotonic()
+
+    def token_bytes(self, count: int) -> bytes:
+        return self._random.randbytes(count)
+
+    def uniform(self, low: float, high: float) -> float:
+        return self._random.uniform(low, high)
+
+    def start_thread(self, target: Callable[[], object], name: str) -> Thread:
+        return self._scheduler.current.spawn(target, name)
+
+    def executor(self, threads: int, name: str) -> Executor:
+        return ThreadPool(self._scheduler.current, threads, name)
+
+    def event(self) -> Event:
+        return self._scheduler.event()
+
+    def lock(self) -> Lock:
+        return Lock(self._scheduler)
+
+    def wait_for_any(self, futures: Iterable[Future[Any]], timeout_s: float) -> None:
+        done = self._scheduler.event()
+        for future in futures:
+            future.add_done_callback(lambda _: done.set())
+        done.wait(timeout_s)
+
+    def kafka_client(
+        self, kind: Callable[[dict[str, Any]], Client], settings: dict[str, Any]
+    ) -> Client:
+        return self._kafka.client(kind, settings)
+
+    def lock_file(self, descriptor: int) -> None:
+        super().lock_file(descriptor)
+        process = self._lock_holders[descriptor] = self._scheduler.current
+        inode = os.fstat(descriptor).st_ino
+        process.on_exit.append(partial(self._close_locked, process, descriptor, inode))
+
+    def _close_locked(self, process: Process, descriptor: int, inode: int) -> None:
+        """Close a file of a killed process, unless it did so itself and the number was reused."""
+        if self._lock_holders.get(descriptor) is process:
+            del self._lock_holders[descriptor]
+            with suppress(OSError):
+                if os.fstat(descriptor).st_ino == inode:
+                    fcntl.flock(descriptor, fcntl.LOCK_UN)
+                    os.close(descriptor)
+
+    def register_database(self, database: LocalDatabase) -> None:
+        self._scheduler.current.on_exit.append(partial(self._crash, database))
+
+    def _crash(self, database: LocalDatabase) -> None:
+        """Close a store of a killed process, and leave its files as the crash would.
+
+        RocksDB must be closed before this process can open it again, and closing flushes it. So
+        the files are copied first, and the copy takes the place of the flushed store.
+        """
+        if not database.is_open:
+            return
+        if not self.loses_buffered_writes or self._random.random() < _FLUSHED_BEFORE_CRASH:
+            database.close()
+            return
+        path = database.path
+        image = path.with_name(f"{path.name}.crashed")
+        database.wait_idle()
+        shutil.copytree(path, image, copy_function=_copy_if_present)
+        database.close()
+        shutil.rmtree(path)
+        image.rename(path)
+
+    def reach(self, point: str) -> None:
+        self._scheduler.count(f"point.{point}")
+        for listener in [*self.on_reach]:
+            listener(point)
+
+    def hostname(self) -> str:
+        return "simulated-host"
+
+    def exit(self, code: int) -> NoReturn:
+        process = self._scheduler.current
+        process.exit_code = code
+        process.kill()
+        raise SimulationError("Only a simulated thread can end its process.")
+
+    def signal_self(self, number: signal.Signals) -> None:
+        process = self._scheduler.current
+        if number is signal.SIGTERM:
+            process.on_terminate()
+        else:
+            process.kill()
+
+
+def _copy_if_present(source: str, target: str) -> None:
+    """Copy a file, unless RocksDB has deleted it as obsolete since the directory was listed."""
+    with suppress(FileNotFoundError):
+        Path(target).write_bytes(Path(source).read_bytes())

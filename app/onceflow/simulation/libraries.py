@@ -1,0 +1,112 @@
+"""Makes code that does not use the environment deterministic: Faust, mode and users' programs.
+
+Such code calls `time`, `random` and `os.urandom` directly, and Faust keeps its services and
+channels in sets, which are ordered by memory address. While a simulation runs, these functions are
+replaced. onceflow's own code is never patched; it uses `onceflow.environment`.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import sys
+import time
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cache
+from itertools import count
+from types import FunctionType
+from typing import Any, Final
+
+import faust
+import mode
+from faust.tables.base import Collection
+
+from onceflow.environment import env
+from onceflow.simulation.scheduler import Scheduler
+
+_LIBRARIES: Final = ("faust", "mode")
+_HASHED_BY_ADDRESS: Final = (mode.Service, faust.Channel, Collection)
+
+_active: list[Scheduler] = []
+"""The scheduler of the simulation that is running, if any."""
+
+
+def _redirected(real: Callable[..., Any], simulated: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function that calls `simulated` on a simulated thread, and `real` elsewhere."""
+
+    def call(*args: Any) -> Any:
+        return (simulated if _active and _active[-1].is_in_control else real)(*args)
+
+    call.__name__ = call.__qualname__ = real.__name__
+    return call
+
+
+_SIMULATED: Final[dict[Callable[..., Any], Callable[..., Any]]] = {
+    time.monotonic: lambda: env.monotonic(),  # noqa: PLW0108 - looked up at each call
+    time.perf_counter: lambda: env.monotonic(),  # noqa: PLW0108
+    time.time: lambda: env.time(),  # noqa: PLW0108
+    time.monotonic_ns: lambda: int(env.monotonic() * 1e9),
+    time.perf_counter_ns: lambda: int(env.monotonic() * 1e9),
+    time.time_ns: lambda: int(env.time() * 1e9),
+    time.sleep: lambda seconds: env.sleep(seconds),  # noqa: PLW0108
+    os.urandom: lambda size: env.token_bytes(size),  # noqa: PLW0108
+}
+
+_REPLACEMENTS: Final = {id(real): _redirected(real, each) for real, each in _SIMULATED.items()}
+
+
+@contextmanager
+def deterministic_libraries(scheduler: Scheduler) -> Generator[None]:
+    """Replace the sources of nondeterminism in the standard library, Faust and mode."""
+    names = ["time", "os", "random"]
+    names += [name for name in sys.modules if name.partition(".")[0] in _LIBRARIES]
+    with ExitStack() as restore:
+        for name in names:
+            for namespace, key, real in _references(name):
+                restore.callback(namespace.__setitem__, key, real)
+                namespace[key] = _REPLACEMENTS[id(real)]
+        restore.enter_context(_numbered_hashes())
+        restore.callback(random.setstate, random.getstate())
+        random.seed(f"{scheduler.seed} random")
+        _active.append(scheduler)
+        restore.callback(_active.pop)
+        yield
+
+
+@cache
+def _references(module: str) -> list[tuple[dict[str, Any], str, object]]:
+    """Return where a module refers to a replaced function: namespace, name and function."""
+    return [
+        (namespace, name, value)
+        for namespace in _namespaces(vars(sys.modules[module]))
+        for name, value in namespace.items()
+        if id(value) in _REPLACEMENTS
+    ]
+
+
+def _namespaces(module: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the globals of a module, and the keyword defaults of its functions and methods."""
+    yield module
+    classes = [each for each in module.values() if issubclass(type(each), type)]
+    for value in [*module.values(), *(each for cls in classes for each in vars(cls).values())]:
+        if type(value) is FunctionType and value.__kwdefaults__:
+            yield value.__kwdefaults__
+
+
+@contextmanager
+def _numbered_hashes() -> Generator[None]:
+    """Hash Faust's services, channels and tables by the order in which they are first hashed."""
+    numbers = count()
+
+    def numbered(self: object) -> int:
+        attributes = vars(self)
+        if "_simulated_hash" not in attributes:
+            attributes["_simulated_hash"] = next(numbers)
+        return attributes["_simulated_hash"]
+
+    with ExitStack() as restore:
+        for cls in _HASHED_BY_ADDRESS:
+            restore.callback(setattr, cls, "__hash__", cls.__hash__)
+            setattr(cls, "__hash__", numbered)  # noqa: B010 - the type checker forbids assignment
+        yield

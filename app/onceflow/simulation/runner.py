@@ -1,0 +1,164 @@
+"""Runs simulations in subprocesses.
+
+A run repeats exactly only if strings hash alike, which is fixed when Python starts. It also leaves
+the threads of its killed workers behind. So each job is a server process with a fixed
+``PYTHONHASHSEED``. The server imports the target once, and forks a fresh child for every few runs.
+Requests and responses are lines of JSON.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import json
+import os
+import selectors
+import signal
+import subprocess
+import sys
+import tempfile
+import traceback
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Any, Final, NoReturn, cast
+
+RUNS_PER_CHILD: Final = 40
+"""Forking costs as much as a small run, and each run leaves some megabytes and threads behind."""
+
+_SCRATCH: Final = "ONCEFLOW_SIMULATION_DIRECTORY"
+_MEMORY_DISK: Final = Path("/dev/shm")  # noqa: S108 - only the parent of a private directory
+_END_OF_REQUESTS: Final = 3
+"""The exit code with which a child tells the server that no more requests will come."""
+
+
+@dataclass(frozen=True, slots=True)
+class Crash:
+    """Takes the place of the result of a run that raised an exception or ended its process."""
+
+    message: str
+
+
+def run_in_subprocesses(
+    target: str,
+    arguments: Iterable[Any],
+    *,
+    jobs: int = 1,
+    runs_per_child: int = RUNS_PER_CHILD,
+    variables: Mapping[str, str] | None = None,
+) -> Generator[tuple[Any, Any]]:
+    """Call a function with each argument; yield `(argument, result)` in order of completion.
+
+    Args:
+        target: The function, as ``module:name``. Its argument and its result must be JSON.
+        arguments: Read lazily, so an argument may depend on earlier results.
+        jobs: How many calls run in parallel.
+        runs_per_child: How many calls share a process.
+        variables: Additional environment variables of the subprocesses.
+    """
+    pending = iter(arguments)
+    with ExitStack() as stack:
+        selector = stack.enter_context(selectors.DefaultSelector())
+        parent = _MEMORY_DISK if os.access(_MEMORY_DISK, os.W_OK) else None
+        scratch = stack.enter_context(tempfile.TemporaryDirectory("", "onceflow-sim-", parent))
+        environ = {**os.environ, **(variables or {}), _SCRATCH: scratch, "PYTHONHASHSEED": "0"}
+        for _, argument in zip(range(jobs), pending, strict=False):
+            server = stack.enter_context(_server(target, runs_per_child, environ))
+            selector.register(cast("IO[bytes]", server.stdout), selectors.EVENT_READ, server)
+            _send(selector, server, argument)
+        while selector.get_map():
+            for key, _ in selector.select():
+                server, argument = key.data
+                yield argument, _receive(server)
+                for following in pending:
+                    _send(selector, server, following)
+                    break
+                else:
+                    selector.unregister(key.fileobj)
+
+
+@contextmanager
+def run_directory() -> Iterator[Path]:
+    """Create the data directory of one run, in memory where possible, and remove it afterwards."""
+    with tempfile.TemporaryDirectory(dir=os.environ.get(_SCRATCH)) as directory:
+        yield Path(directory)
+
+
+@contextmanager
+def _server(
+    target: str, runs_per_child: int, environ: Mapping[str, str]
+) -> Iterator[subprocess.Popen[bytes]]:
+    path = os.pathsep.join(str(Path(each).resolve()) for each in sys.path)
+    with subprocess.Popen(
+        [sys.executable, "-m", __name__, target, str(runs_per_child)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env={**environ, "PYTHONPATH": path},
+        process_group=0,
+    ) as server:
+        try:
+            yield server
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(server.pid, signal.SIGKILL)
+
+
+def _send(selector: selectors.BaseSelector, server: subprocess.Popen[bytes], argument: Any) -> None:
+    requests, responses = cast("IO[bytes]", server.stdin), cast("IO[bytes]", server.stdout)
+    selector.modify(responses, selectors.EVENT_READ, (server, argument))
+    requests.write(json.dumps(argument).encode() + b"\n")
+    requests.flush()
+
+
+def _receive(server: subprocess.Popen[bytes]) -> Any:
+    line = cast("IO[bytes]", server.stdout).readline()
+    if not line:
+        raise ChildProcessError(
+            f"The simulation process exited with code {server.wait()}; see its output above."
+        )
+    response = json.loads(line)
+    return Crash(response["crash"]) if "crash" in response else response["result"]
+
+
+def _serve(target: str, runs_per_child: int) -> None:
+    """Import the target, and let one child after another handle the requests."""
+    requests, responses = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    os.dup2(2, 1)  # what the simulated code prints must not mix with the responses
+    module, _, name = target.partition(":")
+    gc.disable()
+    function = getattr(importlib.import_module(module), name)
+    while True:
+        if (child := os.fork()) == 0:
+            _handle_requests(function, requests, responses, runs_per_child)
+        code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        if code == _END_OF_REQUESTS:
+            return
+        if code:
+            _respond(responses, {"crash": f"The process of the run exited with code {code}."})
+
+
+def _handle_requests(
+    function: Callable[[Any], Any], requests: IO[bytes], responses: IO[bytes], runs: int
+) -> NoReturn:
+    for _ in range(runs):
+        if not (line := requests.readline()):
+            os._exit(_END_OF_REQUESTS)
+        gc.freeze()  # a collection during this run must not finalize the objects of earlier ones
+        try:
+            _respond(responses, {"result": function(json.loads(line))})
+        except BaseException:  # noqa: BLE001 - the parent reports it
+            _respond(responses, {"crash": traceback.format_exc()})
+            break  # a thread of the run may still be running
+    os._exit(0)
+
+
+def _respond(responses: IO[bytes], response: dict[str, Any]) -> None:
+    sys.stdout.flush()
+    responses.write(json.dumps(response).encode() + b"\n")
+    responses.flush()
+
+
+if __name__ == "__main__":
+    _serve(sys.argv[1], int(sys.argv[2]))

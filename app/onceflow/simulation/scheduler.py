@@ -1,0 +1,416 @@
+"""A deterministic scheduler for threads and timers in virtual time.
+
+Simulated threads are real threads, so that thread-local state, the running event loop and blocking
+code all behave as in production. But exactly one of them runs at any moment. When it blocks, it
+takes timers from the queue until one of them wakes a thread, and hands control to that thread. The
+clock jumps from timer to timer, so waiting takes no real time, and the order of all events depends
+only on the seed.
+
+A process is a group of threads and timers. Killing it means never running them again: as after
+SIGKILL, no ``finally`` block executes. Pausing it holds them back, as SIGSTOP does.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+import threading
+import traceback
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import Future
+from heapq import heappop, heappush
+from itertools import count
+from random import Random
+from typing import Any, Final, TypeVar
+
+T = TypeVar("T")
+
+START_WALL_S: Final = 1_800_000_000.0
+"""The Unix time at which every run starts."""
+
+_UPTIME_S: Final = 10_000.0
+"""The monotonic clock at the start of a run. On a real machine it is never close to zero."""
+
+HANG_S: Final = 120.0
+"""Real time after which a thread that does not give up control is considered to hang."""
+
+
+class SimulationError(Exception):
+    """The run cannot continue: it is deadlocked, or code blocks or spins outside of its control."""
+
+
+class _Shutdown(BaseException):
+    """Unwinds the threads that are still blocked when the scheduler is closed."""
+
+
+class Timer:
+    """A callback, or the wakeup of a thread, at a point in virtual time."""
+
+    __slots__ = ("args", "callback", "is_cancelled", "process", "thread")
+
+    def __init__(
+        self,
+        process: Process,
+        callback: Callable[..., object] | None,
+        args: tuple[object, ...] = (),
+        thread: Thread | None = None,
+    ) -> None:
+        self.process = process
+        self.callback = callback
+        self.args = args
+        self.thread = thread
+        self.is_cancelled = False
+
+    def cancel(self) -> None:
+        self.is_cancelled = True
+
+
+class Event:
+    """`threading.Event` in virtual time. Timer callbacks may set it."""
+
+    __slots__ = ("_is_set", "_scheduler", "_waiters")
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self._is_set = False
+        self._waiters: list[Thread] = []
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    def set(self) -> None:
+        self._is_set = True
+        if self._waiters:
+            waiters, self._waiters = self._waiters, []
+            for thread in waiters:
+                self._scheduler.wake(thread)
+
+    def clear(self) -> None:
+        self._is_set = False
+
+    def wait(self, timeout_s: float | None = None) -> bool:
+        """Block until the event is set; return False after the timeout."""
+        if self._is_set:
+            return True
+        thread = self._scheduler.running
+        self._waiters.append(thread)
+        self._scheduler.block(timeout_s)
+        if thread in self._waiters:
+            self._waiters.remove(thread)
+            return False
+        return True
+
+
+class Thread:
+    """A simulated thread.
+
+    Attributes:
+        result: The return value or exception of its target.
+        turn: Released to let the thread run.
+        wakeup: The timer that ends its current wait, if there is one.
+    """
+
+    def __init__(self, process: Process, target: Callable[[], object], name: str) -> None:
+        self.process = process
+        self.name = name
+        self.result: Future[Any] = Future()
+        self.turn = threading.Lock()
+        self.turn.acquire()
+        self.wakeup: Timer | None = None
+        self.native = threading.Thread(target=self._main, args=(target,), name=name, daemon=True)
+        self._finished = Event(process.scheduler)
+
+    def is_alive(self) -> bool:
+        return not self._finished.is_set()
+
+    def join(self, timeout_s: float | None = None) -> None:
+        self._finished.wait(timeout_s)
+
+    def _main(self, target: Callable[[], object]) -> None:
+        scheduler = self.process.scheduler
+        try:
+            self.result.set_result(target())
+        except _Shutdown:
+            return
+        except BaseException as error:  # noqa: BLE001 - the root of a thread
+            self.result.set_exception(error)
+        self._finished.set()
+        scheduler.finish(self)
+
+
+class Process:
+    """A simulated operating system process.
+
+    Attributes:
+        skew_s: How far its wall clock is ahead of the true time.
+        on_exit: Called when it is killed, to release what the operating system would release.
+        on_error: Receives the exceptions that end its threads. By default they end the run.
+        on_terminate: Its handler of SIGTERM.
+        exit_code: The code with which it exited; None while it is alive, and after a kill.
+    """
+
+    def __init__(self, scheduler: Scheduler, name: str) -> None:
+        self.scheduler = scheduler
+        self.name = name
+        self.is_alive = True
+        self.is_paused = False
+        self.skew_s = 0.0
+        self.exit_code: int | None = None
+        self.on_exit: list[Callable[[], None]] = []
+        self.on_error: Callable[[BaseException], None] = scheduler.abort
+        self.on_terminate: Callable[[], None] = self.kill
+        self.held_timers: list[Timer] = []
+
+    def __repr__(self) -> str:
+        return self.name
+
+    def monotonic(self) -> float:
+        return _UPTIME_S + self.scheduler.now
+
+    def time(self) -> float:
+        return self.scheduler.wall_s + self.skew_s
+
+    def call_later(self, delay_s: float, callback: Callable[..., object], *args: object) -> Timer:
+        """Call a function that does not block, unless the process has been killed by then."""
+        return self.scheduler.enqueue(delay_s, Timer(self, callback, args))
+
+    def spawn(self, target: Callable[[], object], name: str) -> Thread:
+        """Run a blocking function on a new thread of this process."""
+        thread = Thread(self, target, name)
+        self.scheduler.wake(thread)
+        return thread
+
+    def kill(self) -> None:
+        """End the process. If the calling thread belongs to it, the call never returns."""
+        if self.is_alive:
+            self.is_alive = False
+            self.scheduler.trace("exit", self.name, self.exit_code)
+            for release in self.on_exit:
+                release()
+        self.scheduler.yield_if_stopped()
+
+    def pause(self) -> None:
+        """Suspend the process. If the calling thread belongs to it, the call waits for `resume`."""
+        self.is_paused = True
+        self.scheduler.yield_if_stopped()
+
+    def resume(self) -> None:
+        self.is_paused = False
+        held, self.held_timers = self.held_timers, []
+        for timer in held:
+            self.scheduler.enqueue(0.0, timer)
+
+
+class Scheduler:
+    """Runs simulated threads and timers one at a time, in an order that the seed determines.
+
+    Attributes:
+        now: Virtual seconds since the start of the run.
+        current: The process to which the running thread or timer callback belongs.
+        running: The thread that has control.
+        wakeup_delay_s: The longest time that a thread needs to start running after it is woken.
+        paths: How often each rare path was reached.
+        on_count: Receives each rare path when it is reached.
+        on_trace: Receives each traced event as text.
+    """
+
+    def __init__(self, seed: int) -> None:
+        self.seed = seed
+        self.now = 0.0
+        self.wakeup_delay_s = 0.0001
+        self.paths = Counter[str]()
+        self.on_count: list[Callable[[str], None]] = []
+        self.on_trace: list[Callable[[str], None]] = []
+        self._outside = Process(self, "world")
+        self.current = self._outside
+        self.running: Thread
+        self._main: Thread | None = None
+        self._timers: list[tuple[float, int, Timer]] = []
+        self._sequence = count()
+        self._streams: dict[str, Random] = {}
+        self._jitter = self.random("scheduler").random
+        self._digest = hashlib.sha256()
+        self._blocked: dict[Thread, None] = {}
+        self._waits = 0
+        self._is_in_callback = False
+        self._is_closed = False
+        self._error: BaseException | None = None
+        self._finished = threading.Event()
+
+    @property
+    def wall_s(self) -> float:
+        """The true Unix time."""
+        return START_WALL_S + self.now
+
+    @property
+    def digest(self) -> str:
+        """A hash of all traced events and their times. Equal runs have equal digests."""
+        return self._digest.hexdigest()[:16]
+
+    @property
+    def is_in_control(self) -> bool:
+        """Whether the calling thread is the simulated thread that is running."""
+        return self._main is not None and self.running.native.ident == threading.get_ident()
+
+    def random(self, stream: str) -> Random:
+        """Return the generator of a name. Drawing from one does not affect the others."""
+        if stream not in self._streams:
+            self._streams[stream] = Random(f"{self.seed} {stream}")  # noqa: S311 - must repeat
+        return self._streams[stream]
+
+    def trace(self, *event: object) -> None:
+        """Add an event to the digest."""
+        text = f"{self.now:.6f} {self.current.name} {event!r}"
+        self._digest.update(text.encode())
+        for listener in self.on_trace:
+            listener(text)
+
+    def count(self, path: str) -> None:
+        """Record that a rare path was reached."""
+        self.paths[path] += 1
+        for listener in self.on_count:
+            listener(path)
+
+    def process(self, name: str) -> Process:
+        return Process(self, name)
+
+    def event(self) -> Event:
+        return Event(self)
+
+    def call_later(self, delay_s: float, callback: Callable[..., object], *args: object) -> Timer:
+        """Call a function that does not block, outside of any process."""
+        return self.enqueue(delay_s, Timer(self._outside, callback, args))
+
+    def sleep(self, seconds: float) -> None:
+        """Block the running thread."""
+        self.block(seconds)
+
+    def run(self, main: Callable[[], T]) -> T:
+        """Run a function on a simulated thread, and everything else until that function returns.
+
+        Raises:
+            SimulationError: The run is deadlocked, or hangs in real time.
+        """
+        thread = self._main = self.running = self.process("main").spawn(main, "main")
+        self._hand_over(None)
+        waits = -1
+        while not self._finished.wait(HANG_S):
+            if self._waits == waits:
+                frame = sys._current_frames()[self.running.native.ident or 0]  # pyright: ignore[reportPrivateUsage] # noqa: SLF001 - documented
+                raise SimulationError(
+                    f"{self.current.name} has blocked or computed for {HANG_S:.0f} s of real time "
+                    f"at:\n{''.join(traceback.format_stack(frame, limit=8))}"
+                )
+            waits = self._waits
+        if self._error is not None:
+            raise self._error
+        return thread.result.result()
+
+    def close(self) -> None:
+        """Unwind the threads that are still blocked. A process that is about to exit need not."""
+        self._is_closed = True
+        for thread in [*self._blocked]:
+            self.running, self.current = thread, thread.process
+            thread.turn.release()
+            thread.native.join()
+        self._blocked.clear()
+
+    # The remaining methods are the interface for threads, events and processes.
+
+    def abort(self, error: BaseException) -> None:
+        """End the run with an error as soon as the running thread blocks."""
+        self._error = self._error or error
+
+    def enqueue(self, delay_s: float, timer: Timer) -> Timer:
+        heappush(self._timers, (self.now + max(delay_s, 0.0), next(self._sequence), timer))
+        return timer
+
+    def wake(self, thread: Thread) -> None:
+        """End the wait of a blocked thread."""
+        if thread.wakeup is not None:
+            thread.wakeup.cancel()
+        delay_s = self._jitter() * self.wakeup_delay_s
+        thread.wakeup = self.enqueue(delay_s, Timer(thread.process, None, thread=thread))
+
+    def block(self, timeout_s: float | None) -> None:
+        """Let other threads run until `wake` is called for this one, or the timeout has passed."""
+        if self._is_closed:
+            raise _Shutdown
+        if self._is_in_callback or not self.is_in_control:
+            raise SimulationError("Only a simulated thread can wait in virtual time.")
+        self._waits += 1
+        thread = self.running
+        if timeout_s is not None:
+            thread.wakeup = self.enqueue(timeout_s, Timer(thread.process, None, thread=thread))
+        self._hand_over(thread)
+
+    def compute(self, seconds: float) -> None:
+        """Spend processor time. Other threads run in parallel, so they may overtake this one."""
+        self.now += seconds
+        if self._timers and self._timers[0][0] <= self.now:
+            self.block(0.0)
+
+    def yield_if_stopped(self) -> None:
+        """Give up control if the running thread's process was killed or paused."""
+        if not self._is_in_callback and (self.current.is_paused or not self.current.is_alive):
+            self.block(0.0)
+
+    def finish(self, thread: Thread) -> None:
+        """Give up the control of a thread whose target has returned or raised."""
+        if self._is_closed:
+            return
+        if thread is self._main:
+            self._finished.set()
+            return
+        if (error := thread.result.exception()) is not None:
+            thread.process.call_later(0.0, thread.process.on_error, error)
+        self._hand_over(None)
+
+    def _hand_over(self, caller: Thread | None) -> None:
+        successor = self._next_thread()
+        if successor is caller and caller is not None:
+            return
+        if caller is not None:
+            self._blocked[caller] = None
+        if successor is None:
+            self._finished.set()
+        elif successor in self._blocked:
+            del self._blocked[successor]
+            successor.turn.release()
+        else:
+            successor.native.start()
+        if caller is not None:
+            caller.turn.acquire()
+            if self._is_closed:
+                raise _Shutdown
+
+    def _next_thread(self) -> Thread | None:
+        """Run timer callbacks until a thread is due; return None if the run has failed."""
+        timers = self._timers
+        while timers and self._error is None:
+            due, _, timer = heappop(timers)
+            process = timer.process
+            if timer.is_cancelled or not process.is_alive:
+                continue
+            if process.is_paused:
+                process.held_timers.append(timer)
+                continue
+            self.now, self.current = max(self.now, due), process
+            if timer.thread is not None:
+                self.running = timer.thread
+                timer.thread.wakeup = None
+                return timer.thread
+            self._call(timer)
+        self.abort(SimulationError("Deadlock: all threads are blocked, and no timer is pending."))
+        return None
+
+    def _call(self, timer: Timer) -> None:
+        self._is_in_callback = True
+        try:
+            if timer.callback is not None:
+                timer.callback(*timer.args)
+        except BaseException as error:  # noqa: BLE001 - `run` raises it
+            self.abort(error)
+        finally:
+            self._is_in_callback = False

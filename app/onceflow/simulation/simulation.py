@@ -1,0 +1,194 @@
+"""One simulated run: a Kafka cluster, workers, and a scenario that drives them."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import traceback
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple, TypeVar
+
+from onceflow.environment import installed
+from onceflow.observe.logs import EventLine
+from onceflow.simulation.environment import SimulatedEnvironment
+from onceflow.simulation.kafka import Cluster, CommittedTransaction
+from onceflow.simulation.libraries import deterministic_libraries
+from onceflow.simulation.loop import VirtualLoop
+from onceflow.simulation.scheduler import Scheduler, Thread
+from onceflow.simulation.worker import Exit, Worker
+
+T = TypeVar("T")
+
+_POLL_S: Final = 0.05
+"""How often `Simulation.wait_until` evaluates its condition."""
+
+_WAKEUP_DELAYS_S: Final = (0.00005, 0.0005, 0.003)
+_CLOCK_READS_S: Final = (0.000001, 0.000001, 0.00002, 0.0003)
+"""Each run draws one value of each, and so models a machine between idle and overloaded."""
+
+
+class Problem(NamedTuple):
+    """A violation of a guarantee. Problems of the same kind count as the same when shrinking."""
+
+    kind: str
+    detail: str
+
+
+class Simulation:
+    """A run that depends only on its seed and its scenario.
+
+    Args:
+        seed: Determines all timing and randomness.
+        directory: An empty directory for the workers' data.
+
+    Attributes:
+        problems: What the scenario has reported, and every exit that was not asked for.
+        is_expected_exit: Returns whether a worker may exit this way without being asked to.
+        on_log: Called with each log record, while the process that logs it is running.
+    """
+
+    def __init__(self, seed: int, directory: Path) -> None:
+        self.directory = directory
+        self.scheduler = Scheduler(seed)
+        self.kafka = Cluster(self.scheduler)
+        self.environment = SimulatedEnvironment(self.scheduler, self.kafka)
+        self.workers: list[Worker] = []
+        self.problems: list[Problem] = []
+        self.is_expected_exit: Callable[[Exit], bool] = lambda _: False
+        self.on_log: list[Callable[[logging.LogRecord], None]] = [self._count_event]
+        self._commands = 0
+        machine = self.scheduler.random("machine")
+        self.scheduler.wakeup_delay_s = machine.choice(_WAKEUP_DELAYS_S)
+        self.environment.clock_read_s = machine.choice(_CLOCK_READS_S)
+        self.kafka.on_commit.append(self._trace_commit)
+
+    @property
+    def digest(self) -> str:
+        """A hash of everything that has happened, to verify that a run repeats exactly."""
+        return self.scheduler.digest
+
+    def run(self, scenario: Callable[[], T]) -> T:
+        """Run a blocking function in virtual time, and return its result.
+
+        The threads and objects of workers are never cleaned up, so a run with workers belongs in a
+        process that ends soon afterwards; see `onceflow.simulation.runner`.
+
+        Raises:
+            SimulationError: The run is deadlocked, or hangs in real time.
+        """
+
+        def main() -> T:
+            try:
+                return scenario()
+            finally:
+                self._shut_down()
+
+        with ExitStack() as stack:
+            stack.enter_context(installed(self.environment))
+            stack.enter_context(deterministic_libraries(self.scheduler))
+            stack.enter_context(_captured_logs(self.on_log))
+            if gc.isenabled():  # when it runs depends on what the process has allocated before
+                gc.disable()
+                stack.callback(gc.enable)
+            return self.scheduler.run(main)
+
+    def add_worker(self, make_app: Callable[[], Any]) -> Worker:
+        """Add a machine. Each of its processes calls `make_app`; `Worker.start` starts the first."""
+        name = f"worker-{len(self.workers)}"
+        worker = Worker(self.scheduler, name, self.directory / name, make_app)
+        worker.on_exit.append(partial(self._check_exit, worker))
+        self.workers.append(worker)
+        return worker
+
+    def report(self, kind: str, detail: str) -> None:
+        """Record a problem."""
+        self.scheduler.trace("problem", kind)
+        self.problems.append(Problem(kind, detail))
+
+    def sleep(self, seconds: float) -> None:
+        self.scheduler.sleep(seconds)
+
+    def wait_until(self, condition: Callable[[], object], timeout_s: float) -> bool:
+        """Block until a condition holds; return False after the timeout."""
+        until_s = self.scheduler.now + timeout_s
+        while not condition():
+            if self.scheduler.now >= until_s:
+                return False
+            self.sleep(_POLL_S)
+        return True
+
+    def spawn(self, target: Callable[[], object], name: str) -> Thread:
+        """Run another part of the scenario concurrently. An exception in it ends the run."""
+        return self.scheduler.process(name).spawn(target, name)
+
+    def run_command(self, command: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run a coroutine function in a process of its own, as a command would. Blocks."""
+        self._commands += 1
+        process = self.scheduler.process(f"command-{self._commands}")
+        process.on_error = lambda _: None  # raised below
+
+        def main() -> T:
+            loop = VirtualLoop(process)
+            asyncio.set_event_loop(loop)
+            return loop.run_until_complete(command())
+
+        thread = process.spawn(main, "event-loop")
+        thread.join()
+        process.kill()
+        return thread.result.result()
+
+    def _shut_down(self) -> None:
+        """Kill all workers, which closes their stores and files."""
+        self.environment.loses_buffered_writes = False
+        for worker in self.workers:
+            worker.restart_s = None
+            worker.kill()
+
+    def _check_exit(self, worker: Worker, ended: Exit) -> None:
+        if not ended.was_requested and not self.is_expected_exit(ended):
+            cause = (
+                "".join(traceback.format_exception(ended.error, limit=-4)) if ended.error else ""
+            )
+            kind = f"worker exited: {type(ended.error).__name__}"
+            self.report(kind, f"{worker.name} exited with code {ended.code}\n{cause}")
+
+    def _trace_commit(self, transaction: CommittedTransaction) -> None:
+        records = [(each.topic, each.offset, each.key, each.value) for each in transaction.records]
+        self.scheduler.trace("committed records", records)
+
+    def _count_event(self, record: logging.LogRecord) -> None:
+        if isinstance(record.msg, EventLine):
+            self.scheduler.trace("log", record.msg.event.value)
+            self.scheduler.count(f"log.{record.msg.event.value}")
+
+
+class _Listeners(logging.Handler):
+    def __init__(self, listeners: list[Callable[[logging.LogRecord], None]]) -> None:
+        super().__init__()
+        self._listeners = listeners
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        """Pass a record on without the handler's lock, which a killed thread would never release."""
+        for listener in self._listeners:
+            listener(record)
+        return True
+
+
+@contextmanager
+def _captured_logs(listeners: list[Callable[[logging.LogRecord], None]]) -> Generator[None]:
+    """Send onceflow's log records, and the warnings of other libraries, only to the listeners."""
+    root, own = logging.getLogger(), logging.getLogger("onceflow")
+    handlers, root_level, own_level = root.handlers, root.level, own.level
+    root.handlers = [_Listeners(listeners)]
+    root.setLevel(logging.WARNING)
+    own.setLevel(logging.INFO)
+    try:
+        yield
+    finally:
+        root.handlers = handlers
+        root.setLevel(root_level)
+        own.setLevel(own_level)

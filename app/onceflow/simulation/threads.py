@@ -1,0 +1,84 @@
+"""Locks and thread pools on simulated threads."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from functools import partial
+from typing import Any, ParamSpec, TypeVar
+
+from onceflow.simulation.scheduler import Event, Process, Scheduler, Thread
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Lock:
+    """`threading.Lock` as a context manager whose holder may block in virtual time."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._is_held = False
+        self._released = scheduler.event()
+
+    def __enter__(self) -> None:
+        while self._is_held:
+            self._released.clear()
+            self._released.wait()
+        self._is_held = True
+
+    def __exit__(self, *_: object) -> None:
+        self._is_held = False
+        self._released.set()
+
+
+class ThreadPool(Executor):
+    """`ThreadPoolExecutor` on the threads of a simulated process."""
+
+    def __init__(self, process: Process, threads_max: int, name: str) -> None:
+        self._process = process
+        self._threads_max = threads_max
+        self._name = name
+        self._threads: list[Thread] = []
+        self._idle: list[Event] = []
+        self._calls: deque[tuple[Future[Any], Callable[[], object]]] = deque()
+        self._is_shut_down = False
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        if self._is_shut_down:
+            raise RuntimeError("cannot schedule new futures after shutdown")
+        future: Future[T] = Future()
+        self._calls.append((future, partial(fn, *args, **kwargs)))
+        if self._idle:
+            self._idle.pop().set()
+        elif len(self._threads) < self._threads_max:
+            self._threads.append(self._process.spawn(self._work, self._name))
+        return future
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002 - inherited
+        self._is_shut_down = True
+        while cancel_futures and self._calls:
+            self._calls.popleft()[0].cancel()
+        while self._idle:
+            self._idle.pop().set()
+        if wait:
+            for thread in self._threads:
+                thread.join()
+
+    def _work(self) -> None:
+        while self._calls or not self._is_shut_down:
+            if self._calls:
+                _run(*self._calls.popleft())
+            else:
+                self._idle.append(submitted := self._process.scheduler.event())
+                submitted.wait()
+
+
+def _run(future: Future[Any], call: Callable[[], object]) -> None:
+    if future.set_running_or_notify_cancel():
+        try:
+            result = call()
+        except Exception as error:  # noqa: BLE001 - raised where the future is awaited
+            future.set_exception(error)
+        else:
+            future.set_result(result)

@@ -1,0 +1,246 @@
+"""A simulated machine that runs a worker process, and restarts it whenever it exits."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Callable, Coroutine
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple, TypeVar
+
+from onceflow.engine.runtime.runtime import Runtime, runtime_of
+from onceflow.environment import env
+from onceflow.errors import OnceflowError
+from onceflow.simulation.loop import VirtualLoop
+from onceflow.simulation.scheduler import Process, Scheduler, Timer
+
+T = TypeVar("T")
+
+RESTART_S: Final = 0.2
+"""The default time between the exit of a process and the start of the next one."""
+
+_NAMES: Final = "names"
+"""The directory of a worker's names, which are valid only with the inode of their files."""
+
+
+class WorkerUnavailable(Exception):  # noqa: N818 - named like the other errors
+    """The worker is not running, or it exited or did not respond during a call."""
+
+
+class Exit(NamedTuple):
+    """The end of a worker process.
+
+    Attributes:
+        code: Its exit code; None if it was killed.
+        error: The error that ended it, if any.
+        was_requested: Whether it was killed, or stopped without an error after SIGTERM.
+    """
+
+    code: int | None
+    error: BaseException | None
+    was_requested: bool
+
+
+class Worker:
+    """A machine with a data directory, under a supervisor that restarts its worker process.
+
+    Attributes:
+        process: The current process; None between an exit and the next start.
+        app: The application of that process, once it has been created.
+        starts: The number of processes so far.
+        exits: How the earlier processes ended.
+        restart_s: The delay before the next restart; None keeps the worker down.
+        skew_s: How far the machine's wall clock is ahead of the true time.
+        on_exit: Called after each exit.
+    """
+
+    def __init__(
+        self, scheduler: Scheduler, name: str, directory: Path, make_app: Callable[[], Any]
+    ) -> None:
+        self.name = name
+        self.directory = directory
+        self.process: Process | None = None
+        self.app: Any = None
+        self.starts = 0
+        self.exits: list[Exit] = []
+        self.restart_s: float | None = RESTART_S
+        self.skew_s = 0.0
+        self.on_exit: list[Callable[[Exit], None]] = []
+        self._scheduler = scheduler
+        self._make_app = make_app
+        self._loop: VirtualLoop | None = None
+        self._restart: Timer | None = None
+        self._error: BaseException | None = None
+        self._is_terminated = False
+        self._disk_changes: list[Callable[[], object]] = []
+        self._frozen: list[object] = []
+
+    def __repr__(self) -> str:
+        return self.name
+
+    @property
+    def runtime(self) -> Runtime | None:
+        """The engine of the current process."""
+        return None if self.app is None else runtime_of(self.app)
+
+    def start(self) -> None:
+        """Start a process now, unless one is running."""
+        if self.process is not None:
+            return
+        if self._restart is not None:
+            self._restart.cancel()
+        self.starts += 1
+        self._error, self._is_terminated, self.restart_s = None, False, RESTART_S
+        process = self.process = self._scheduler.process(f"{self.name}.{self.starts}")
+        process.skew_s = self.skew_s
+        process.on_error = partial(self._crash, process)
+        process.on_exit.append(self._exited)
+        process.spawn(partial(self._main, process), "event-loop")
+
+    def kill(self) -> None:
+        """Send SIGKILL. Called from one of the worker's own threads, this never returns."""
+        if self.process is not None:
+            self.process.kill()
+
+    def stop(self) -> None:
+        """Send SIGTERM, on which the worker commits, releases its partitions and exits."""
+        if self.process is not None:
+            self._is_terminated = True
+            self.process.on_terminate()
+
+    def pause(self) -> None:
+        """Send SIGSTOP. The worker becomes a zombie if its session expires meanwhile."""
+        if self.process is not None:
+            self.process.pause()
+
+    def resume(self) -> None:
+        if self.process is not None:
+            self.process.resume()
+
+    def set_skew(self, skew_s: float) -> None:
+        """Set the machine's wall clock to this many seconds ahead of the true time."""
+        self.skew_s = skew_s
+        if self.process is not None:
+            self.process.skew_s = skew_s
+
+    def lose_disk(self) -> None:
+        """Kill the worker, and let the next process start with an empty data directory."""
+        self._disk_changes.append(partial(shutil.rmtree, self.directory, ignore_errors=True))
+        self.kill()
+
+    def back_up_disk(self) -> None:
+        """Kill the worker, and copy its data directory before the next process starts."""
+        self._disk_changes.append(partial(_replace, self._backup, self.directory))
+        self.kill()
+
+    def restore_disk(self) -> None:
+        """Kill the worker, and let the next process start with the outdated copy."""
+        self._disk_changes.append(partial(_replace, self.directory, self._backup))
+        self.kill()
+
+    def call(self, function: Callable[[Any], Coroutine[Any, Any, T]], timeout_s: float) -> T:
+        """Await `function(app)` on the worker's event loop, and return its result. Blocks.
+
+        Raises:
+            WorkerUnavailable: The worker is down, or there was no result within the timeout.
+        """
+        process, loop, app = self.process, self._loop, self.app
+        if process is None or loop is None or app is None:
+            raise WorkerUnavailable(f"{self.name} is not running")
+
+        async def run() -> T:
+            return await function(app)
+
+        done = self._scheduler.event()
+        process.on_exit.append(done.set)
+        self._frozen.append(coroutine := run())
+        future = asyncio.run_coroutine_threadsafe(coroutine, loop)
+        future.add_done_callback(lambda _: done.set())
+        done.wait(timeout_s)
+        if not future.done() or future.cancelled():
+            future.cancel()
+            raise WorkerUnavailable(f"{self.name} exited or did not respond within {timeout_s} s")
+        return future.result()
+
+    @property
+    def _backup(self) -> Path:
+        return self.directory.with_name(f"{self.name}-backup")
+
+    def _main(self, process: Process) -> None:
+        while self._disk_changes:
+            self._disk_changes.pop(0)()
+        loop = self._loop = VirtualLoop(process)
+        asyncio.set_event_loop(loop)
+        terminated = asyncio.Event()
+        process.on_terminate = lambda: self._terminate(loop, terminated)
+        app = self._make_app()
+        self._configure(app)
+        self.app = app
+        loop.run_until_complete(_serve(app, terminated))
+        env.exit(0)
+
+    def _terminate(self, loop: VirtualLoop, terminated: asyncio.Event) -> None:
+        self._is_terminated = True
+        loop.call_soon_threadsafe(terminated.set)
+
+    def _configure(self, app: Any) -> None:
+        """Make the app a worker that owns its process, without the services that need sockets."""
+        app.conf.datadir = self.directory
+        app.conf.web_enabled = False
+        app.conf.topic_allow_declare = True
+        runtime = runtime_of(app)
+        runtime.settings = runtime.settings.model_copy(update={"http": "off", "coordinator": None})
+        runtime.ledger.is_required = False
+        runtime.is_guest = False
+        runtime.tune_process = lambda: None
+        leave = runtime.leave
+
+        def record_and_leave(error: BaseException, exit_code: int) -> None:
+            self._error = error
+            leave(error, exit_code)
+
+        runtime.leave = record_and_leave
+
+    def _crash(self, process: Process, error: BaseException) -> None:
+        """End the process after an exception that ended one of its threads."""
+        self._error = error
+        process.exit_code = error.exit_code if isinstance(error, OnceflowError) else 1
+        process.kill()
+
+    def _exited(self) -> None:
+        code = None if self.process is None else self.process.exit_code
+        ended = Exit(code, self._error, code is None or (code == 0 and self._is_terminated))
+        self.exits.append(ended)
+        # Collecting the coroutines of a dead process would run their `finally` blocks.
+        self._frozen += [self.app, self._loop, self._loop and asyncio.all_tasks(self._loop)]
+        self.process = self.app = self._loop = None
+        for listener in self.on_exit:
+            listener(ended)
+        if self.restart_s is not None:
+            self._restart = self._scheduler.call_later(self.restart_s, self.start)
+
+
+async def _serve(app: Any, terminated: asyncio.Event) -> None:
+    """Run an app until SIGTERM or a crash, as Faust's worker does."""
+
+    async def run() -> None:
+        await app.start()
+        await app.wait_until_stopped()
+
+    running, signalled = asyncio.ensure_future(run()), asyncio.ensure_future(terminated.wait())
+    await asyncio.wait([running, signalled], return_when=asyncio.FIRST_COMPLETED)
+    if running.done():
+        running.result()
+    await app.stop()
+    if app.crash_reason is not None:
+        raise app.crash_reason
+
+
+def _replace(target: Path, source: Path) -> None:
+    """Make a data directory a copy of another one."""
+    for entry in [*target.iterdir()] if target.exists() else ():
+        if entry.name != _NAMES:
+            shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+    if source.exists():
+        shutil.copytree(source, target, ignore=shutil.ignore_patterns(_NAMES), dirs_exist_ok=True)
