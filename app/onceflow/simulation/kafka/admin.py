@@ -1,0 +1,262 @@
+"""The simulated ``confluent_kafka.admin.AdminClient``."""
+
+# The result classes of confluent_kafka.admin are documented, but not listed as its exports.
+# pyright: reportPrivateImportUsage=false
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import Future
+from typing import Any, Final, Self, TypeVar
+
+from confluent_kafka import (
+    OFFSET_END,
+    ConsumerGroupState,
+    IsolationLevel,
+    KafkaError,
+    KafkaException,
+    Node,
+    TopicCollection,
+    TopicPartition,
+    TopicPartitionInfo,
+    admin,
+)
+
+from onceflow.ids import Partition
+from onceflow.simulation.kafka.broker import BROKER_ID, Broker
+from onceflow.simulation.kafka.client import HOST, PORT, Client
+from onceflow.simulation.kafka.incremental_group import HEARTBEAT_INTERVAL_S, SESSION_TIMEOUT_S
+from onceflow.simulation.kafka.network import BrokerError, Request, at_once
+from onceflow.simulation.kafka.offsets import METADATA_BYTES_MAX
+from onceflow.simulation.kafka.transactions import TRANSACTION_TIMEOUT_MS_MAX
+
+K = TypeVar("K")
+Futures = dict[K, Future[Any]]
+
+_NODE: Final = Node(BROKER_ID, HOST, PORT)
+_TOPIC_NAME: Final = re.compile(r"[a-zA-Z0-9._-]{1,249}")
+
+_OPERATIONS: Final[list[Any]] = [
+    admin.AclOperation[name]
+    for name in ("READ", "WRITE", "CREATE", "DELETE", "ALTER", "DESCRIBE")
+    + ("DESCRIBE_CONFIGS", "ALTER_CONFIGS")
+]
+"""What every client may do, as the broker has no ACLs."""
+
+_API_VERSIONS: Final = (("Produce", 0, 13), ("EndTxn", 26, 5), ("DescribeLogDirs", 35, 5))
+"""Name, key and highest version of some requests, as Kafka 4.3 reports them."""
+
+_BROKER_CONFIG: Final = {
+    "auto.create.topics.enable": "false",
+    "delete.topic.enable": "true",
+    "group.consumer.heartbeat.interval.ms": f"{HEARTBEAT_INTERVAL_S * 1000:.0f}",
+    "group.consumer.session.timeout.ms": f"{SESSION_TIMEOUT_S * 1000:.0f}",
+    "group.max.session.timeout.ms": "1800000",
+    "group.min.session.timeout.ms": "1000",
+    "offset.metadata.max.bytes": str(METADATA_BYTES_MAX),
+    "offsets.retention.minutes": "10080",
+    "transaction.max.timeout.ms": str(TRANSACTION_TIMEOUT_MS_MAX),
+}
+
+
+class AdminClient:
+    """An admin client. Each call is one request, and returns a future for each of its items."""
+
+    def __init__(self, client: Client) -> None:
+        self.list_topics = client.list_topics
+        self._client = client
+        self._broker = client.broker
+        if "feature" in client.settings.get("debug", ""):
+            handle = at_once(lambda: _API_VERSIONS)
+            client.data.send(Request("ApiVersions", handle, self._log_versions, lambda _: None))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._client.close()
+
+    def poll(self, timeout: float | None = None) -> int:
+        """Serve callbacks; return how many events there were."""
+        return self._client.poll(timeout)
+
+    def create_topics(
+        self, new_topics: Iterable[Any], *, validate_only: bool = False, **options: Any
+    ) -> Futures[str]:
+        """Create topics."""
+        wanted = {each.topic: each for each in new_topics}
+
+        def create(name: str) -> None:
+            new = wanted[name]
+            _validate_new_topic(self._broker, new)
+            if not validate_only:
+                config = {key: str(value) for key, value in dict(new.config or {}).items()}
+                self._broker.create_topic(name, max(new.num_partitions, 1), config)
+
+        return self._request("CreateTopics", wanted, create, options)
+
+    def create_partitions(self, new_partitions: Iterable[Any], **options: Any) -> Futures[str]:
+        """Add partitions to topics."""
+        counts = {each.topic: each.new_total_count for each in new_partitions}
+        grow = self._broker.grow_topic
+        return self._request("CreatePartitions", counts, lambda n: grow(n, counts[n]), options)
+
+    def delete_topics(self, topics: Iterable[str], **options: Any) -> Futures[str]:
+        """Delete topics."""
+        return self._request("DeleteTopics", topics, self._broker.delete_topic, options)
+
+    def describe_topics(self, topics: TopicCollection, **options: Any) -> Futures[str]:
+        """Describe topics."""
+
+        def describe(name: str) -> admin.TopicDescription:
+            topic = self._broker.topic(name)
+            numbers = range(len(topic.logs))
+            partitions = [TopicPartitionInfo(n, _NODE, [_NODE], [_NODE]) for n in numbers]
+            is_internal = name.startswith("__")
+            description = admin.TopicDescription(name, topic.topic_id, is_internal, partitions)
+            if options.get("include_authorized_operations"):
+                description.authorized_operations = list(_OPERATIONS)
+            return description
+
+        return self._request("Metadata", topics.topic_names, describe, options)
+
+    def describe_configs(self, resources: Iterable[Any], **options: Any) -> Futures[Any]:
+        """Return the settings of topics, or of the broker."""
+
+        def describe(resource: Any) -> dict[str, admin.ConfigEntry]:
+            is_broker = resource.restype == admin.ResourceType.BROKER
+            config = _BROKER_CONFIG if is_broker else self._broker.topic(resource.name).config
+            return {name: admin.ConfigEntry(name, value) for name, value in config.items()}
+
+        return self._request("DescribeConfigs", resources, describe, options)
+
+    def incremental_alter_configs(self, resources: Iterable[Any], **options: Any) -> Futures[Any]:
+        """Set some settings of topics."""
+
+        def alter(resource: Any) -> None:
+            changes = {each.name: each.value for each in resource.incremental_configs}
+            self._broker.topic(resource.name).config.update(changes)
+
+        return self._request("IncrementalAlterConfigs", resources, alter, options)
+
+    def list_offsets(
+        self,
+        topic_partition_offsets: Mapping[TopicPartition, Any],
+        *,
+        isolation_level: IsolationLevel = IsolationLevel.READ_UNCOMMITTED,
+        **options: Any,
+    ) -> Futures[TopicPartition]:
+        """Return the earliest or latest offsets of partitions, or those for timestamps."""
+
+        def find(row: TopicPartition) -> admin.ListOffsetsResultInfo:
+            offset, timestamp_ms = self._broker.list_offset(
+                Partition(row.topic, row.partition),
+                topic_partition_offsets[row]._value,
+                is_read_committed=isolation_level is IsolationLevel.READ_COMMITTED,
+            )
+            return admin.ListOffsetsResultInfo(offset, timestamp_ms, 0)
+
+        return self._request("ListOffsets", topic_partition_offsets, find, options)
+
+    def delete_records(
+        self, topic_partition_offsets: Iterable[TopicPartition], **options: Any
+    ) -> Futures[TopicPartition]:
+        """Delete the records below offsets."""
+
+        def delete(row: TopicPartition) -> admin.DeletedRecords:
+            log = self._broker.log(Partition(row.topic, row.partition))
+            offset = log.high_watermark if row.offset == OFFSET_END else row.offset
+            if "delete" not in log.topic.config["cleanup.policy"]:
+                raise BrokerError(KafkaError.POLICY_VIOLATION)
+            if not 0 <= offset <= log.high_watermark:
+                raise BrokerError(KafkaError.OFFSET_OUT_OF_RANGE)
+            if log.delete_before(offset):
+                self._client.scheduler.count("kafka.records_deleted")
+            return admin.DeletedRecords(log.start_offset)
+
+        return self._request("DeleteRecords", topic_partition_offsets, delete, options)
+
+    def describe_consumer_groups(self, group_ids: Iterable[str], **options: Any) -> Futures[str]:
+        """Describe groups and their members."""
+        broker = self._broker
+        return self._request("DescribeGroups", group_ids, lambda g: _group(broker, g), options)
+
+    def _log_versions(self, versions: Iterable[tuple[str, int, int]]) -> None:
+        for name, key, version in versions:
+            text = f"  ApiKey {name} ({key}) Versions 0..{version}"
+            self._client.log(logging.DEBUG, "APIVERSION", text)
+
+    def _request(
+        self,
+        name: str,
+        items: Iterable[K],
+        handle_item: Callable[[K], object],
+        options: Mapping[str, Any],
+    ) -> Futures[K]:
+        client = self._client
+        if client.is_closed:
+            raise RuntimeError("AdminClient has been closed")
+        futures: Futures[K] = {item: Future() for item in items}
+        if not futures:
+            raise ValueError(f"{name} needs at least one item")
+
+        def complete(results: list[object]) -> None:
+            timer.cancel()
+            client.data.cancel(request)
+            for future, result in zip(futures.values(), results, strict=True):
+                if isinstance(result, KafkaError):
+                    future.set_exception(KafkaException(result))
+                else:
+                    future.set_result(result)
+
+        def fail(code: int) -> None:
+            complete([KafkaError(code)] * len(futures))
+
+        for future in futures.values():
+            future.set_running_or_notify_cancel()
+        handle = at_once(lambda: [_result_of(handle_item, item) for item in futures])
+        request = client.data.send(Request(name, handle, complete, fail, is_retriable=False))
+        timeout_s = options.get("request_timeout", client.seconds("socket.timeout.ms", 60_000))
+        timer = client.process.call_later(timeout_s, fail, KafkaError._TIMED_OUT)
+        return dict(futures)
+
+
+def _result_of(handle_item: Callable[[K], object], item: K) -> object:
+    try:
+        return handle_item(item)
+    except BrokerError as error:
+        return KafkaError(error.code)
+
+
+def _validate_new_topic(broker: Broker, new: Any) -> None:
+    name: str = new.topic
+    if name in broker.topics:
+        raise BrokerError(KafkaError.TOPIC_ALREADY_EXISTS)
+    collides = name.replace(".", "_") in (each.replace(".", "_") for each in broker.topics)
+    if collides or not _TOPIC_NAME.fullmatch(name):
+        raise BrokerError(KafkaError.TOPIC_EXCEPTION)
+    if new.replication_factor > 1:
+        raise BrokerError(KafkaError.INVALID_REPLICATION_FACTOR)
+
+
+def _group(broker: Broker, group_id: str) -> admin.ConsumerGroupDescription:
+    group = broker.groups.get(group_id)
+    members: list[admin.MemberDescription] = []
+    if group is None:
+        has_offsets = bool(broker.offsets[group_id].decided())
+        state = ConsumerGroupState.EMPTY if has_offsets else ConsumerGroupState.DEAD
+    else:
+        state = group.state
+        for member in group.members.values():
+            rows = [TopicPartition(*each) for each in group.partitions_of(member)]
+            client_id, instance_id, *_ = member.subscription
+            assignment = admin.MemberAssignment(rows)
+            members.append(
+                admin.MemberDescription(member.member_id, client_id, HOST, assignment, instance_id)
+            )
+    is_simple = group is None
+    return admin.ConsumerGroupDescription(
+        group_id, is_simple, members, "range", state, _NODE, _OPERATIONS
+    )

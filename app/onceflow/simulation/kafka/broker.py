@@ -1,0 +1,182 @@
+"""The broker: its topics, and the requests that involve more than one of its parts."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from itertools import count
+from typing import Any, Final, NamedTuple, TypeVar
+
+from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, ConsumerGroupState, KafkaError, Uuid
+
+from onceflow.ids import Partition
+from onceflow.kafka.queries import OFFSETS
+from onceflow.simulation.kafka.group import Group, GroupMetadata
+from onceflow.simulation.kafka.log import Batch, Log, ProducerEpoch, StoredRecord, Topic
+from onceflow.simulation.kafka.network import BrokerError, Network
+from onceflow.simulation.kafka.offsets import GroupOffsets, Offsets
+from onceflow.simulation.kafka.transactions import TransactionCoordinator
+
+G = TypeVar("G", bound=Group[Any])
+
+BROKER_ID: Final = 1
+
+
+class Appended(NamedTuple):
+    """The response to Produce: the first offset, and the broker's timestamp if it set one."""
+
+    offset: int
+    append_time_ms: int | None
+
+
+class Broker:
+    """The state of the only broker. Its methods raise ``BrokerError`` as Kafka would respond."""
+
+    def __init__(self, network: Network) -> None:
+        self.network = network
+        self.topics: dict[str, Topic] = {}
+        self.groups: dict[str, Group[Any]] = {}
+        self.offsets: defaultdict[str, GroupOffsets] = defaultdict(
+            lambda: GroupOffsets(network.scheduler)
+        )
+        self.transactions = TransactionCoordinator(network.scheduler)
+        self._scheduler = network.scheduler
+        self._topic_numbers = count(1)
+        for name in (OFFSETS, "__transaction_state"):
+            self.create_topic(name, 1, {"cleanup.policy": "compact"})
+
+    @property
+    def now_ms(self) -> int:
+        """The broker's wall clock."""
+        return int(self._scheduler.wall_s * 1000)
+
+    def topic(self, name: str) -> Topic:
+        """Return a topic."""
+        if name not in self.topics:
+            raise BrokerError(KafkaError.UNKNOWN_TOPIC_OR_PART)
+        return self.topics[name]
+
+    def log(self, partition: Partition) -> Log:
+        """Return the log of a partition."""
+        logs = self.topic(partition.topic).logs
+        if not 0 <= partition.number < len(logs):
+            raise BrokerError(KafkaError.UNKNOWN_TOPIC_OR_PART)
+        return logs[partition.number]
+
+    def partition_count(self, topic: str) -> int:
+        """Return the number of a topic's partitions; 0 if it does not exist."""
+        return len(self.topics[topic].logs) if topic in self.topics else 0
+
+    def create_topic(self, name: str, partition_count: int, config: Mapping[str, str]) -> None:
+        """Create a topic."""
+        if name in self.topics:
+            raise BrokerError(KafkaError.TOPIC_ALREADY_EXISTS)
+        self.topics[name] = Topic(name, Uuid(1, next(self._topic_numbers)), config)
+        self.grow_topic(name, partition_count)
+
+    def grow_topic(self, name: str, partition_count: int) -> None:
+        """Add partitions to a topic (CreatePartitions)."""
+        topic = self.topic(name)
+        if partition_count <= len(topic.logs):
+            raise BrokerError(KafkaError.INVALID_PARTITIONS)
+        topic.grow(partition_count)
+        self._rebalance_readers(name)
+
+    def delete_topic(self, name: str) -> None:
+        """Delete a topic, and the offsets that are committed for it."""
+        topic = self.topic(name)
+        del self.topics[name]
+        for offsets in self.offsets.values():
+            offsets.forget_topic(name)
+        for log in topic.logs:
+            log.notify()
+        self._rebalance_readers(name)
+
+    def produce(self, partition: Partition, batch: Batch, transactional_id: str | None) -> Appended:
+        """Append a batch, unless it is a duplicate (Produce)."""
+        log = self.log(partition)
+        transaction = None
+        if transactional_id is not None:
+            transaction = self.transactions.verify(transactional_id, batch.producer, log)
+        now_ms = self.now_ms
+        log.topic.validate(batch, now_ms)
+        append_time_ms = now_ms if log.topic.has_append_time else None
+        first_offset = log.check_sequence(batch)
+        if first_offset is not None:
+            self._scheduler.count("kafka.duplicate_batch")
+            return Appended(first_offset, append_time_ms)
+        records = batch.records
+        if append_time_ms is not None:
+            records = [record._replace(timestamp_ms=now_ms) for record in records]
+        stored = log.append(records, None if transaction is None else batch.producer.producer_id)
+        if transaction is not None:
+            transaction.writes.append((log, stored))
+        return Appended(stored[0].offset, append_time_ms)
+
+    def list_offset(
+        self, partition: Partition, timestamp_ms: int, *, is_read_committed: bool
+    ) -> tuple[int, int]:
+        """Return the offset and timestamp for a time or a logical offset (ListOffsets)."""
+        log = self.log(partition)
+        end = log.last_stable_offset if is_read_committed else log.high_watermark
+        if timestamp_ms == OFFSET_BEGINNING:
+            return log.start_offset, -1
+        if timestamp_ms == OFFSET_END:
+            return end, -1
+        record: StoredRecord | None = log.first_at(timestamp_ms)
+        if record is None or record.offset >= end:
+            return -1, -1
+        return record.offset, record.timestamp_ms
+
+    def group(self, group_id: str, protocol: type[G]) -> G:
+        """Return a group. It is created, or changes its protocol, if it has no members."""
+        group = self.groups.get(group_id)
+        if isinstance(group, protocol):
+            return group
+        if group is not None and group.members:
+            raise BrokerError(KafkaError.INCONSISTENT_GROUP_PROTOCOL)
+        created = self.groups[group_id] = protocol(group_id, self.network, self.partition_count)
+        return created
+
+    def commit_offsets(self, metadata: GroupMetadata, offsets: Offsets) -> None:
+        """Commit offsets outside a transaction (OffsetCommit)."""
+        group = self.groups.get(metadata.group_id)
+        if metadata.generation >= 0 or (group is not None and group.members):
+            self._validate_member(metadata, offsets)
+        if group is not None and group.state is ConsumerGroupState.COMPLETING_REBALANCING:
+            raise BrokerError(KafkaError.REBALANCE_IN_PROGRESS)
+        self._require_partitions(offsets)
+        self.offsets[metadata.group_id].commit(offsets)
+
+    def commit_offsets_in_transaction(
+        self,
+        transactional_id: str,
+        producer: ProducerEpoch,
+        metadata: GroupMetadata,
+        offsets: Offsets,
+    ) -> None:
+        """Add offsets to a transaction (TxnOffsetCommit). A non-member's are always accepted."""
+        stored = self.offsets[metadata.group_id]
+        self.transactions.verify(transactional_id, producer, stored)
+        if not metadata.is_anonymous:
+            self._validate_member(metadata, offsets)
+        self._require_partitions(offsets)
+        stored.add_pending(producer.producer_id, offsets)
+
+    def _validate_member(self, metadata: GroupMetadata, offsets: Offsets) -> None:
+        if metadata.group_id not in self.groups:
+            raise BrokerError(KafkaError.UNKNOWN_MEMBER_ID)
+        try:
+            self.groups[metadata.group_id].validate_commit(metadata, offsets)
+        except BrokerError:
+            self._scheduler.count("kafka.stale_generation")
+            raise
+
+    def _require_partitions(self, partitions: Iterable[Partition]) -> None:
+        for partition in partitions:
+            self.log(partition)
+
+    def _rebalance_readers(self, topic: str) -> None:
+        for group in self.groups.values():
+            if any(topic in member.subscription.topics for member in group.members.values()):
+                group.rebalance()

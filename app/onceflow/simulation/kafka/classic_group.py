@@ -1,0 +1,202 @@
+"""The broker's side of the classic group protocol, with static membership (KIP-345).
+
+In a rebalance every member sends JoinGroup, and then SyncGroup. The assignment is computed here
+instead of in the group leader, but only when the leader's SyncGroup arrives.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from itertools import count
+from typing import NamedTuple
+
+from confluent_kafka import ConsumerGroupState, KafkaError
+
+from onceflow.ids import Partition
+from onceflow.simulation.kafka.group import Group, GroupMetadata, Member, Subscription
+from onceflow.simulation.kafka.network import BrokerError, Network, Reply
+from onceflow.simulation.scheduler import Timer
+
+
+class Joined(NamedTuple):
+    """The response to JoinGroup. Without a generation, the client must join again with this id."""
+
+    member_id: str
+    generation: int | None
+
+
+@dataclass(eq=False)
+class _ClassicMember(Member):
+    partitions: list[Partition] = field(default_factory=list[Partition])
+    join_reply: Reply[Joined] | None = None
+    sync_reply: Reply[list[Partition]] | None = None
+
+    @property
+    def is_waiting(self) -> bool:
+        return self.join_reply is not None or self.sync_reply is not None
+
+    def fail_requests(self, code: int) -> None:
+        for reply in (self.join_reply, self.sync_reply):
+            if reply is not None:
+                reply.fail(code)
+        self.join_reply = self.sync_reply = None
+
+
+class ClassicGroup(Group[_ClassicMember]):
+    """A group under the classic protocol."""
+
+    def __init__(
+        self, group_id: str, network: Network, partition_count_of: Callable[[str], int]
+    ) -> None:
+        super().__init__(group_id, network, partition_count_of)
+        self._state = ConsumerGroupState.EMPTY
+        self._member_numbers = count(1)
+        self._offered_ids: set[str] = set()
+        self._group_leader: _ClassicMember | None = None
+        self._rebalance_timer: Timer | None = None
+
+    @property
+    def state(self) -> ConsumerGroupState:
+        """The state that DescribeGroups reports."""
+        return self._state
+
+    def partitions_of(self, member: _ClassicMember) -> Collection[Partition]:
+        """Return the partitions that are assigned to a member."""
+        return member.partitions if self._state is ConsumerGroupState.STABLE else ()
+
+    def join(self, member_id: str, subscription: Subscription, reply: Reply[Joined]) -> None:
+        """Handle JoinGroup. The response waits until all members have joined."""
+        if not member_id:
+            member_id = f"{subscription.instance_id or 'member'}-{next(self._member_numbers)}"
+            if subscription.instance_id is None:
+                self._offered_ids.add(member_id)
+                reply.send(Joined(member_id, None))
+                return
+            member, is_unchanged = self._join_static(member_id, subscription)
+        elif member_id in self._offered_ids:
+            self._offered_ids.remove(member_id)
+            member, is_unchanged = _ClassicMember(member_id, subscription), False
+            self._add(member)
+        else:
+            member = self._member(member_id, subscription.instance_id)
+            is_completing = self._state is ConsumerGroupState.COMPLETING_REBALANCING
+            is_unchanged = is_completing and member.subscription == subscription
+            member.subscription = subscription
+        if is_unchanged:
+            reply.send(Joined(member_id, self.generation))
+        else:
+            member.join_reply = reply
+            self.rebalance()
+
+    def sync(self, metadata: GroupMetadata, reply: Reply[list[Partition]]) -> None:
+        """Handle SyncGroup. The response waits for the group leader's request."""
+        member = self._renew_session(metadata)
+        if self._state is ConsumerGroupState.STABLE:
+            reply.send(member.partitions)
+            return
+        member.sync_reply = reply
+        if member is not self._group_leader:
+            return
+        self._state = ConsumerGroupState.STABLE
+        for member_id, partitions in self._assign_ranges().items():
+            each = self.members[member_id]
+            each.partitions = partitions
+            if each.sync_reply is not None:
+                each.sync_reply.send(partitions)
+                each.sync_reply, each.heartbeat_s = None, self._scheduler.now
+
+    def heartbeat(self, metadata: GroupMetadata) -> None:
+        """Handle Heartbeat."""
+        self._renew_session(metadata)
+
+    def leave(self, member_id: str) -> None:
+        """Handle LeaveGroup."""
+        member = self._member(member_id, None)
+        member.fail_requests(KafkaError.UNKNOWN_MEMBER_ID)
+        self._remove(member)
+
+    def validate_commit(self, metadata: GroupMetadata, partitions: Collection[Partition]) -> None:
+        """Reject an offset commit of another generation, whichever partitions it has."""
+        del partitions
+        self._current_member(metadata)
+
+    def rebalance(self) -> None:
+        """Make all members join again, and start the next generation once they have."""
+        if self._state is not ConsumerGroupState.PREPARING_REBALANCING:
+            self._state = ConsumerGroupState.PREPARING_REBALANCING
+            for member in self.members.values():
+                if member.sync_reply is not None:
+                    member.sync_reply.fail(KafkaError.REBALANCE_IN_PROGRESS)
+                    member.sync_reply, member.heartbeat_s = None, self._scheduler.now
+            self._start_rebalance_timer()
+        if all(member.join_reply is not None for member in self.members.values()):
+            self._start_generation()
+
+    def _start_rebalance_timer(self) -> None:
+        timeouts_s = [each.subscription.rebalance_timeout_s for each in self.members.values()]
+        timeout_s = max(timeouts_s, default=0.0)
+        self._rebalance_timer = self._scheduler.call_later(timeout_s, self._time_out_rebalance)
+
+    def _time_out_rebalance(self) -> None:
+        """Go on without the members that have not joined. Static ones stay in the group."""
+        self._scheduler.count("kafka.rebalance_timed_out")
+        for member in list(self.members.values()):
+            if member.join_reply is None and member.subscription.instance_id is None:
+                del self.members[member.member_id]
+        if self.members and not any(each.is_waiting for each in self.members.values()):
+            self._start_rebalance_timer()
+        else:
+            self._start_generation()
+
+    def _start_generation(self) -> None:
+        if self._rebalance_timer is not None:
+            self._rebalance_timer.cancel()
+        self.generation += 1
+        self._group_leader = next((m for m in self.members.values() if m.is_waiting), None)
+        self._state = (
+            ConsumerGroupState.COMPLETING_REBALANCING if self.members else ConsumerGroupState.EMPTY
+        )
+        for member in self.members.values():
+            if member.join_reply is not None:
+                member.join_reply.send(Joined(member.member_id, self.generation))
+                member.join_reply, member.heartbeat_s = None, self._scheduler.now
+
+    def _join_static(
+        self, member_id: str, subscription: Subscription
+    ) -> tuple[_ClassicMember, bool]:
+        """Add a static member; return it, and whether the group needs no rebalance.
+
+        A stable group hands the former member's partitions over, whatever the new subscription is.
+        """
+        member = _ClassicMember(member_id, subscription)
+        former = self._static_member(subscription.instance_id)
+        if former is not None:
+            self._scheduler.count("kafka.static_member_replaced")
+            former.fail_requests(KafkaError.FENCED_INSTANCE_ID)
+            del self.members[former.member_id]
+            member.partitions = former.partitions
+        self._add(member)
+        return member, former is not None and self._state is ConsumerGroupState.STABLE
+
+    def _member(self, member_id: str, instance_id: str | None) -> _ClassicMember:
+        holder = self._static_member(instance_id)
+        if holder is not None and holder.member_id != member_id:
+            self._scheduler.count("kafka.instance_fenced")
+            raise BrokerError(KafkaError.FENCED_INSTANCE_ID)
+        if member_id not in self.members:
+            raise BrokerError(KafkaError.UNKNOWN_MEMBER_ID)
+        return self.members[member_id]
+
+    def _current_member(self, metadata: GroupMetadata) -> _ClassicMember:
+        member = self._member(metadata.member_id, metadata.instance_id)
+        if metadata.generation != self.generation:
+            raise BrokerError(KafkaError.ILLEGAL_GENERATION)
+        return member
+
+    def _renew_session(self, metadata: GroupMetadata) -> _ClassicMember:
+        member = self._current_member(metadata)
+        member.heartbeat_s = self._scheduler.now
+        if self._state is ConsumerGroupState.PREPARING_REBALANCING:
+            raise BrokerError(KafkaError.REBALANCE_IN_PROGRESS)
+        return member

@@ -1,0 +1,213 @@
+"""What all simulated clients share: connections, the event queue, and blocking calls.
+
+As in librdkafka, background work never calls the application. It puts events into a queue, and the
+thread that polls the client serves them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import partial
+from math import inf
+from typing import Any, Final, Generic, TypeVar
+
+import msgspec
+from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka.admin import (
+    BrokerMetadata,  # pyright: ignore[reportPrivateImportUsage] - documented, but not listed
+    ClusterMetadata,  # pyright: ignore[reportPrivateImportUsage]
+    PartitionMetadata,  # pyright: ignore[reportPrivateImportUsage]
+    TopicMetadata,  # pyright: ignore[reportPrivateImportUsage]
+)
+
+from onceflow.simulation.kafka.broker import BROKER_ID, Broker
+from onceflow.simulation.kafka.network import Connection, Reply, Request, at_once
+from onceflow.simulation.scheduler import Event
+
+T = TypeVar("T")
+
+HOST: Final = "simulated-kafka"
+PORT: Final = 9092
+BROKER_NAME: Final = f"{HOST}:{PORT}/{BROKER_ID}"
+
+
+class Outcome(Generic[T]):
+    """The result of a request for which a thread waits."""
+
+    def __init__(self, client: Client) -> None:
+        self.values: list[T] = []
+        self.error: int | None = None
+        self._client = client
+
+    def is_known(self) -> bool:
+        """Return whether the request has succeeded or failed."""
+        return bool(self.values) or self.error is not None
+
+    def succeed(self, value: T) -> None:
+        """Record the response."""
+        self.values.append(value)
+        self._client.wake()
+
+    def fail(self, code: int) -> None:
+        """Record an error."""
+        self.error = code
+        self._client.wake()
+
+
+class Client:
+    """The part of a client that corresponds to librdkafka's ``rd_kafka_t``.
+
+    Attributes:
+        data: the connection for records and metadata.
+        coordinator: the connection to the group or transaction coordinator.
+        events: callbacks that wait for the application to poll.
+    """
+
+    def __init__(self, broker: Broker, settings: Mapping[str, Any], number: int) -> None:
+        self.broker = broker
+        self.settings = settings
+        self.scheduler = broker.network.scheduler
+        self.process = self.scheduler.current
+        self.client_id = str(settings.get("client.id", "rdkafka"))
+        self.name = f"{self.client_id}#{number}"
+        self.data = Connection(broker.network, self.process, BROKER_NAME, self)
+        self.coordinator = Connection(broker.network, self.process, "Coordinator", self)
+        self.events: deque[Callable[[], object]] = deque()
+        self.is_closed = False
+        self._waiters: list[tuple[Callable[[], object], Event]] = []
+
+    def seconds(self, setting: str, default_ms: float) -> float:
+        """Return a setting that is given in milliseconds."""
+        return float(self.settings.get(setting, default_ms)) / 1000
+
+    def close(self) -> None:
+        """End all background work."""
+        self.is_closed = True
+        self.data.close()
+        self.coordinator.close()
+
+    def post(self, callback: Callable[..., object], *arguments: object) -> None:
+        """Queue a callback for the thread that polls."""
+        self.events.append(partial(callback, *arguments))
+        self.wake()
+
+    def serve(self) -> int:
+        """Call the queued callbacks; return how many there were."""
+        served = 0
+        while self.events:
+            self.events.popleft()()
+            served += 1
+        if served:
+            self.wake()
+        return served
+
+    def poll(self, timeout_s: float | None) -> int:
+        """Wait for callbacks, and call them; return how many there were."""
+        if timeout_s != 0:
+            self.wait(self.events.__len__, self.deadline(timeout_s))
+        return self.serve()
+
+    def deadline(self, timeout_s: float | None) -> float:
+        """Return when a timeout ends. None and negative timeouts never do."""
+        return inf if timeout_s is None or timeout_s < 0 else self.scheduler.now + timeout_s
+
+    def wait(self, condition: Callable[[], object], deadline_s: float) -> bool:
+        """Block until a condition holds or the deadline has passed; return whether it holds."""
+        while not condition():
+            left_s = deadline_s - self.scheduler.now
+            if left_s <= 0:
+                return False
+            waiter = condition, self.scheduler.event()
+            self._waiters.append(waiter)
+            was_woken = waiter[1].wait(None if left_s == inf else left_s)
+            self._waiters.remove(waiter)
+            if not was_woken:
+                return bool(condition())
+        return True
+
+    def wake(self) -> None:
+        """Wake the threads whose conditions hold now."""
+        for condition, event in self._waiters:
+            if condition():
+                event.set()
+
+    def call(
+        self,
+        connection: Connection,
+        name: str,
+        handle: Callable[[Reply[T]], None],
+        timeout_s: float | None,
+    ) -> T:
+        """Send a request and block until its response arrives."""
+        outcome = Outcome[T](self)
+        request = connection.send(Request(name, handle, outcome.succeed, outcome.fail))
+        if not self.wait(outcome.is_known, self.deadline(timeout_s)):
+            connection.cancel(request)
+            is_without_broker = name == "Metadata" and not connection.is_up
+            outcome.error = KafkaError._TRANSPORT if is_without_broker else KafkaError._TIMED_OUT
+        if outcome.error is not None:
+            raise KafkaException(KafkaError(outcome.error))
+        return outcome.values[0]
+
+    def list_topics(self, topic: str | None = None, timeout: float = -1) -> ClusterMetadata:
+        """Return the cluster's metadata, with one topic or all."""
+        return self.call(self.data, "Metadata", at_once(_metadata, self.broker, topic), timeout)
+
+    def log(self, level: int, facility: str, text: str) -> None:
+        """Queue a log line, in the form that confluent_kafka passes to a logger."""
+        logger = self.settings.get("logger")
+        if logger is not None:
+            self.post(logger.log, level, "%s [%s] %s", facility, self.name, text)
+
+    def emit_statistics(self, describe: Callable[[], dict[str, Any]]) -> None:
+        """Queue a statistics document at every interval, if the settings ask for that."""
+        interval_s = self.seconds("statistics.interval.ms", 0)
+
+        def emit() -> None:
+            if self.is_closed:
+                return
+            document = {"name": self.name, "ts": int(self.process.monotonic() * 1_000_000)}
+            text = msgspec.json.encode(document | describe()).decode()
+            self.post(self.settings["stats_cb"], text)
+            self.process.call_later(interval_s, emit)
+
+        if interval_s > 0 and "stats_cb" in self.settings:
+            self.process.call_later(interval_s, emit)
+
+    def on_disconnect(self, connection: Connection) -> None:
+        """Report a broken connection. That of a coordinator appears only in the log."""
+        self.log(logging.INFO, "FAIL", f"{connection.name}: Disconnected: connection reset by peer")
+        if connection is self.data:
+            self._report(KafkaError._ALL_BROKERS_DOWN, "1/1 brokers are down")
+
+    def on_connect_failure(self, connection: Connection) -> None:
+        """Report a failed attempt to connect. Repetitions are not logged."""
+        if connection.failed_attempts == 1:
+            text = f"{connection.name}: Connect to {HOST}:{PORT} failed: Connection refused"
+            self.log(logging.ERROR, "FAIL", text)
+            self._report(KafkaError._TRANSPORT, text)
+        self._report(KafkaError._ALL_BROKERS_DOWN, "1/1 brokers are down")
+
+    def _report(self, code: int, text: str) -> None:
+        if "error_cb" in self.settings:
+            self.post(self.settings["error_cb"], KafkaError(code, text))
+
+
+def _metadata(broker: Broker, topic: str | None) -> ClusterMetadata:
+    node: Any = BrokerMetadata()
+    node.id, node.host, node.port = BROKER_ID, HOST, PORT
+    cluster: Any = ClusterMetadata()
+    cluster.cluster_id, cluster.controller_id = "simulated-cluster", BROKER_ID
+    cluster.brokers[BROKER_ID] = node
+    for name in broker.topics if topic is None else [topic]:
+        described = cluster.topics[name] = TopicMetadata()
+        described.topic = name
+        if name not in broker.topics:
+            described.error = KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART)
+        for number in range(broker.partition_count(name)):
+            partition = described.partitions[number] = PartitionMetadata()
+            partition.id, partition.leader = number, BROKER_ID
+            partition.replicas, partition.isrs = [BROKER_ID], [BROKER_ID]
+    return cluster

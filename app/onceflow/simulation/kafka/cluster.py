@@ -1,0 +1,131 @@
+"""The simulated cluster as scenarios see it: it makes clients, and gives direct access to logs."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Mapping
+from itertools import count
+from typing import Any
+
+import confluent_kafka
+import confluent_kafka.admin
+
+from onceflow.ids import Partition
+from onceflow.kafka.offsets import Committed
+from onceflow.kafka.partitioner import partition_for
+from onceflow.kafka.records import Headers
+from onceflow.simulation.kafka.admin import AdminClient
+from onceflow.simulation.kafka.broker import Broker
+from onceflow.simulation.kafka.client import Client
+from onceflow.simulation.kafka.consumer import Consumer
+from onceflow.simulation.kafka.log import Record, StoredRecord
+from onceflow.simulation.kafka.network import Network
+from onceflow.simulation.kafka.producer import Producer, ProducerHandle
+from onceflow.simulation.kafka.transactions import CommittedTransaction
+from onceflow.simulation.scheduler import Scheduler
+
+
+class Cluster:
+    """A Kafka cluster with one broker. Its methods take no virtual time and never block.
+
+    Attributes:
+        on_commit: called for each committed transaction, when ``records`` and ``committed`` show
+            all of it. Clients see it a little later.
+    """
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.network = Network(scheduler)
+        self._scheduler = scheduler
+        self._broker = Broker(self.network)
+        self._random = scheduler.random("kafka.cluster")
+        self._client_numbers = count(1)
+        self.on_commit: list[Callable[[CommittedTransaction], None]] = (
+            self._broker.transactions.on_commit
+        )
+
+    def client(self, kind: type, settings: Mapping[str, Any]) -> Any:
+        """Return a simulated client of the running process, for a class of confluent_kafka."""
+        client = Client(self._broker, settings, next(self._client_numbers))
+        if issubclass(kind, confluent_kafka.Producer):
+            return ProducerHandle(Producer(client), client)
+        if issubclass(kind, confluent_kafka.Consumer):
+            return Consumer(client)
+        if issubclass(kind, confluent_kafka.admin.AdminClient):
+            return AdminClient(client)
+        raise TypeError(f"{kind.__name__} is not a client class of confluent_kafka")
+
+    def create_topic(
+        self, name: str, partitions: int, config: Mapping[str, str] | None = None
+    ) -> None:
+        """Create a topic. Settings that are not given have Kafka's defaults."""
+        self._broker.create_topic(name, partitions, config or {})
+
+    def append(
+        self,
+        topic: str,
+        key: bytes | None,
+        value: bytes | None,
+        *,
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+        headers: Headers | None = None,
+        gap: int = 0,
+    ) -> tuple[int, int]:
+        """Append a record outside a transaction, after skipping ``gap`` offsets.
+
+        Returns:
+            The record's partition and offset.
+        """
+        logs = self._broker.topics[topic].logs
+        if partition is None:
+            partition = partition_for(key, len(logs))
+        log = self._random.choice(logs) if partition is None else logs[partition]
+        if timestamp_ms is None or log.topic.has_append_time:
+            timestamp_ms = self._broker.now_ms
+        log.high_watermark += gap
+        (stored,) = log.append([Record(key, value, timestamp_ms, headers or None)], None)
+        return stored.partition, stored.offset
+
+    def records(self, topic: str) -> list[StoredRecord]:
+        """Return the live list of all records ever committed to a topic, in commit order.
+
+        Retention, compaction and the last stable offset do not affect it. Do not change it.
+        """
+        found = self._broker.topics.get(topic)
+        return [] if found is None else found.committed_records
+
+    def topics(self) -> dict[str, int]:
+        """Return the partition count of each topic, without Kafka's internal ones."""
+        topics = self._broker.topics
+        return {name: len(each.logs) for name, each in topics.items() if not name.startswith("__")}
+
+    def committed(self, group: str) -> dict[Partition, Committed]:
+        """Return a group's committed offsets."""
+        return self._broker.offsets[group].decided()
+
+    def lag(self, group: str, topics: Iterable[str]) -> int:
+        """Return the number of committed records at or above a group's committed offsets."""
+        offsets = {p: each.offset or 0 for p, each in self.committed(group).items()}
+        known = self._broker.topics
+        return sum(
+            len(log.committed_offsets)
+            - bisect_left(log.committed_offsets, offsets.get(log.partition, 0))
+            for topic in topics
+            if topic in known
+            for log in known[topic].logs
+        )
+
+    def has_open_transactions(self) -> bool:
+        """Return whether any transaction is ongoing, or still lacks a control record."""
+        return self._broker.transactions.has_open_transactions()
+
+    def clean_logs(self) -> None:
+        """Apply retention and compaction now, as each topic's settings ask for."""
+        now_ms = self._broker.now_ms
+        for topic in self._broker.topics.values():
+            policy = topic.config["cleanup.policy"]
+            for log in topic.logs:
+                if "delete" in policy and log.apply_retention(now_ms):
+                    self._scheduler.count("kafka.retention")
+                if "compact" in policy and log.compact(now_ms):
+                    self._scheduler.count("kafka.compaction")

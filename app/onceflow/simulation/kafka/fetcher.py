@@ -1,0 +1,379 @@
+"""Fetching: the consumer's positions and prefetched records, and the broker's long poll.
+
+A real consumer repeats its fetch several times a second. Here a fetch waits on the broker until a
+log changes, and the consumer replaces it when its positions change, so idle consumers cost nothing.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from confluent_kafka import (
+    OFFSET_BEGINNING,
+    OFFSET_END,
+    OFFSET_INVALID,
+    TIMESTAMP_CREATE_TIME,
+    TIMESTAMP_LOG_APPEND_TIME,
+    KafkaError,
+    KafkaException,
+    Message,
+)
+
+from onceflow.ids import Partition
+from onceflow.simulation.kafka.broker import BROKER_ID
+from onceflow.simulation.kafka.client import BROKER_NAME, Client
+from onceflow.simulation.kafka.log import Log, StoredRecord
+from onceflow.simulation.kafka.network import BrokerError, Reply, Request
+
+_SHORT_FETCH_PROBABILITY: Final = 0.1
+"""How often a fetch returns only a few records, as a real one does at the end of a segment."""
+
+_SHORT_FETCH_BYTES: Final = 200
+
+_RESET_OFFSETS: Final = {"earliest": OFFSET_BEGINNING, "latest": OFFSET_END}
+
+
+class _Ends(NamedTuple):
+    last_stable_offset: int
+    high_watermark: int
+
+
+class _Fetched(NamedTuple):
+    """One partition's part of a fetch response."""
+
+    records: list[StoredRecord]
+    timestamp_type: int
+    next_offset: int
+    ends: _Ends
+
+
+_Response = dict[Partition, _Fetched | int]
+
+
+@dataclass(slots=True, eq=False)
+class _Cursor:
+    """An assigned partition.
+
+    Attributes:
+        next_offset: where to fetch; may be a logical offset.
+        position: where to fetch if the prefetched records are dropped.
+        app_offset: the offset after the last delivered record; unset after a seek.
+        version: grows when prefetched records become obsolete.
+        are_ends_current: whether ``ends`` was fetched since the position last changed.
+    """
+
+    partition: Partition
+    next_offset: int
+    position: int
+    app_offset: int = OFFSET_INVALID
+    version: int = 0
+    queued: int = 0
+    ends: _Ends = _Ends(OFFSET_INVALID, OFFSET_INVALID)
+    are_ends_current: bool = False
+    eof_offset: int = OFFSET_INVALID
+    is_halted: bool = False
+
+
+class _Chunk(NamedTuple):
+    """Prefetched messages of one partition, and the position after them."""
+
+    cursor: _Cursor
+    version: int
+    messages: list[Message]
+    next_offset: int
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the partition has not been seeked, paused or unassigned since the fetch."""
+        return self.version == self.cursor.version
+
+
+class _LongPoll:
+    """A fetch on the broker. It responds when there is anything that the client does not know.
+
+    Attributes:
+        unchanged_until_s: when the fetch last waited, so that the client's view was up to date.
+    """
+
+    def __init__(self, client: Client, cursors: Iterable[_Cursor]) -> None:
+        self.unchanged_until_s: float | None = None
+        self._client = client
+        self._wanted = {
+            each.partition: (each.next_offset, each.ends if each.are_ends_current else None)
+            for each in cursors
+        }
+        self._is_read_committed = client.settings.get("isolation.level") != "read_uncommitted"
+        self._reply: Reply[_Response] | None = None
+        self._watched: list[Log] = []
+
+    @property
+    def is_waiting(self) -> bool:
+        return self._reply is not None and self._reply.is_awaited
+
+    def handle(self, reply: Reply[_Response]) -> None:
+        self.stop_watching()
+        response = self._read()
+        if response:
+            reply.send(response)
+        elif reply.is_awaited:
+            self._reply = reply
+            self._watched = [*map(self._client.broker.log, self._wanted)]
+            for log in self._watched:
+                log.watchers[self._on_change] = None
+
+    def stop_watching(self) -> None:
+        for log in self._watched:
+            del log.watchers[self._on_change]
+        self._reply, self._watched = None, []
+
+    def _on_change(self) -> None:
+        if self._reply is not None and self.is_waiting and self._client.process.is_alive:
+            self.unchanged_until_s = self._client.scheduler.now
+            self.handle(self._reply)
+        else:
+            self.stop_watching()
+
+    def _read(self) -> _Response:
+        response: _Response = {}
+        for partition, (offset, known) in self._wanted.items():
+            try:
+                fetched = self._read_log(self._client.broker.log(partition), offset, known)
+            except BrokerError as error:
+                response[partition] = error.code
+            else:
+                if fetched is not None:
+                    response[partition] = fetched
+        return response
+
+    def _read_log(self, log: Log, offset: int, known: _Ends | None) -> _Fetched | None:
+        ends = _Ends(log.last_stable_offset, log.high_watermark)
+        end = ends.last_stable_offset if self._is_read_committed else ends.high_watermark
+        if offset < 0:
+            offset = self._resolve(log, offset, end)
+        if not log.start_offset <= offset <= log.high_watermark:
+            raise BrokerError(KafkaError.OFFSET_OUT_OF_RANGE)
+        if offset >= end and ends == known:
+            return None
+        size_bytes = int(self._client.settings.get("max.partition.fetch.bytes", 1_048_576))
+        if self._client.broker.network.random.random() < _SHORT_FETCH_PROBABILITY:
+            size_bytes = _SHORT_FETCH_BYTES
+        records, offset = log.read(offset, size_bytes, is_read_committed=self._is_read_committed)
+        kind = TIMESTAMP_LOG_APPEND_TIME if log.topic.has_append_time else TIMESTAMP_CREATE_TIME
+        return _Fetched(records, kind, offset, ends)
+
+    def _resolve(self, log: Log, offset: int, end: int) -> int:
+        """Look up a logical offset. A real client needs a request of its own for that."""
+        if offset == OFFSET_BEGINNING:
+            return log.start_offset
+        if offset == OFFSET_END:
+            return end
+        offsets = self._client.broker.offsets[self._client.settings["group.id"]]
+        committed = offsets.read_latest([log.partition]).get(log.partition)
+        return OFFSET_INVALID if committed is None else committed.offset or 0
+
+
+class Fetcher:
+    """The assigned partitions of a consumer.
+
+    Attributes:
+        chunks: the prefetched messages.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self.chunks: deque[_Chunk] = deque()
+        self.cursors: dict[Partition, _Cursor] = {}
+        self._client = client
+        self._has_eof = str(client.settings.get("enable.partition.eof")).lower() == "true"
+        # As in librdkafka, a partition stays paused when it is assigned again.
+        self._paused: set[Partition] = set()
+        self._is_suspended = False
+        self._is_refresh_due = False
+        self._poll: _LongPoll | None = None
+        self._request: Request[_Response] | None = None
+        self._answered_s: float | None = None
+
+    def add(self, offsets: Mapping[Partition, int]) -> None:
+        """Start fetching partitions."""
+        if not offsets.keys().isdisjoint(self.cursors):
+            raise KafkaException(KafkaError(KafkaError._CONFLICT, "Partition is already assigned"))
+        self.cursors |= {p: _Cursor(p, offset, offset) for p, offset in offsets.items()}
+        self._refresh_soon()
+
+    def remove(self, partitions: Iterable[Partition]) -> None:
+        """Stop fetching partitions."""
+        for partition in partitions:
+            if partition not in self.cursors:
+                text = f"{partition} can't be unassigned since it is not in the current assignment"
+                raise KafkaException(KafkaError(KafkaError._INVALID_ARG, text))
+            self._rewind(self.cursors.pop(partition))
+
+    def pause(self, partitions: Iterable[Partition]) -> None:
+        """Stop delivering partitions, and drop their prefetched records."""
+        for partition in partitions:
+            self._paused.add(partition)
+            if partition in self.cursors:
+                self._rewind(self.cursors[partition])
+
+    def resume(self, partitions: Iterable[Partition]) -> None:
+        """Deliver paused partitions again."""
+        self._paused.difference_update(partitions)
+        self._refresh_soon()
+
+    def seek(self, partition: Partition, offset: int) -> None:
+        """Deliver a partition from another offset."""
+        cursor = self.cursors.get(partition)
+        if cursor is None or cursor.is_halted:
+            code = KafkaError._UNKNOWN_PARTITION if cursor is None else KafkaError._STATE
+            raise KafkaException(KafkaError(code, f"Failed to seek to offset {offset}"))
+        cursor.position, cursor.app_offset = offset, OFFSET_INVALID
+        cursor.eof_offset = OFFSET_INVALID
+        self._rewind(cursor)
+
+    def suspend(self) -> None:
+        """Deliver nothing until a rebalance callback has been served."""
+        self._is_suspended = True
+        for cursor in self.cursors.values():
+            self._rewind(cursor)
+
+    def unsuspend(self) -> None:
+        """Deliver again after a rebalance callback."""
+        self._is_suspended = False
+        self._refresh_soon()
+
+    def take(self, count: int) -> list[Message]:
+        """Remove at most so many messages of the first chunk, and count them as delivered."""
+        chunk = self.chunks.popleft()
+        if len(chunk.messages) > count:
+            rest = chunk.messages[count:]
+            self.chunks.appendleft(chunk._replace(messages=rest))
+            next_offset = rest[0].offset() or 0
+            chunk = chunk._replace(messages=chunk.messages[:count], next_offset=next_offset)
+        chunk.cursor.queued -= len(chunk.messages)
+        if chunk.next_offset >= 0:
+            chunk.cursor.position = chunk.cursor.app_offset = chunk.next_offset
+        return chunk.messages
+
+    def statistics(self) -> dict[str, Any]:
+        """Return the blocks ``brokers`` and ``topics`` of a statistics document."""
+        topics: dict[str, Any] = {}
+        for (topic, number), cursor in self.cursors.items():
+            block = topics.setdefault(topic, {"topic": topic, "partitions": {}})
+            block["partitions"][str(number)] = {
+                "partition": number,
+                "desired": True,
+                "broker": BROKER_ID,
+                "fetch_state": "none" if cursor.is_halted else "active",
+                "fetchq_cnt": cursor.queued,
+                "app_offset": cursor.app_offset,
+                "next_offset": cursor.next_offset,
+                "ls_offset": cursor.ends.last_stable_offset,
+                "hi_offset": cursor.ends.high_watermark,
+            }
+        self._update_answered()
+        now = self._client.scheduler.now
+        idle_us = -1 if self._answered_s is None else int((now - self._answered_s) * 1_000_000)
+        state = "UP" if self._client.data.is_up else "DOWN"
+        broker = {"nodeid": BROKER_ID, "state": state, "rxidle": idle_us}
+        return {"brokers": {BROKER_NAME: broker}, "topics": topics}
+
+    def _update_answered(self) -> None:
+        """Count a waiting fetch as the stream of empty responses that a real client gets."""
+        if self._poll is not None and self._poll.is_waiting:
+            self._answered_s = self._client.scheduler.now
+        elif self._poll is not None and self._poll.unchanged_until_s is not None:
+            self._answered_s = self._poll.unchanged_until_s
+
+    def _rewind(self, cursor: _Cursor) -> None:
+        """Drop a partition's prefetched records and the fetch that is under way."""
+        cursor.version += 1
+        cursor.next_offset, cursor.queued, cursor.are_ends_current = cursor.position, 0, False
+        if self.chunks:
+            self.chunks = deque(chunk for chunk in self.chunks if chunk.is_current)
+        self._refresh_soon()
+
+    def _refresh_soon(self) -> None:
+        if self._poll is not None:
+            self._update_answered()
+            self._poll.stop_watching()
+            self._client.data.cancel(self._request)
+            self._poll = self._request = None
+        if not self._is_refresh_due:
+            self._is_refresh_due = True
+            self._client.process.call_later(0.0, self._refresh)
+
+    def _refresh(self) -> None:
+        self._is_refresh_due = False
+        self._fetch()
+
+    def _fetch(self) -> None:
+        cursors = [c for p, c in self.cursors.items() if not c.is_halted and p not in self._paused]
+        if cursors and not self._is_suspended:
+            self._poll = _LongPoll(self._client, cursors)
+            request = Request("Fetch", self._poll.handle, self._on_response, self._on_error)
+            self._request = self._client.data.send(request)
+
+    def _on_error(self, code: int) -> None:
+        self._on_response(dict.fromkeys(self.cursors, code))
+
+    def _on_response(self, response: _Response) -> None:
+        self._poll = self._request = None
+        self._answered_s = self._client.scheduler.now
+        for partition, fetched in response.items():
+            if isinstance(fetched, int):
+                self._on_partition_error(self.cursors[partition], fetched)
+            else:
+                self._on_records(self.cursors[partition], fetched)
+        self._fetch()
+        self._client.wake()
+
+    def _on_records(self, cursor: _Cursor, fetched: _Fetched) -> None:
+        kind = fetched.timestamp_type
+        messages = [
+            Message(
+                topic, number, offset, key, value, headers and [*headers], None, (kind, time_ms)
+            )
+            for topic, number, offset, key, value, time_ms, headers in fetched.records
+        ]
+        has_advanced = 0 <= cursor.next_offset < fetched.next_offset or bool(messages)
+        cursor.next_offset = fetched.next_offset
+        cursor.ends, cursor.are_ends_current = fetched.ends, True
+        if has_advanced:
+            self._enqueue(cursor, messages, fetched.next_offset)
+        elif cursor.position < 0 and not cursor.queued:
+            cursor.position = fetched.next_offset
+        is_uncommitted = self._client.settings.get("isolation.level") == "read_uncommitted"
+        end = fetched.ends.high_watermark if is_uncommitted else fetched.ends.last_stable_offset
+        if self._has_eof and cursor.next_offset == end != cursor.eof_offset:
+            cursor.eof_offset = end
+            self._enqueue_error(cursor, KafkaError(KafkaError._PARTITION_EOF))
+
+    def _on_partition_error(self, cursor: _Cursor, code: int) -> None:
+        error = KafkaError(code)
+        if code == KafkaError.OFFSET_OUT_OF_RANGE:
+            self._client.scheduler.count("kafka.offset_out_of_range")
+            reset = self._client.settings.get("auto.offset.reset", "latest")
+            if reset in _RESET_OFFSETS:
+                cursor.next_offset, cursor.are_ends_current = _RESET_OFFSETS[reset], False
+                return
+            text = (
+                f"fetch failed due to requested offset not available on the broker: {error.str()}"
+            )
+            error = KafkaError(KafkaError._AUTO_OFFSET_RESET, text)
+        cursor.is_halted = True
+        self._enqueue_error(cursor, error)
+
+    def _enqueue_error(self, cursor: _Cursor, error: KafkaError) -> None:
+        message = Message(*cursor.partition, cursor.next_offset, error=error)
+        self._enqueue(cursor, [message], OFFSET_INVALID)
+
+    def _enqueue(self, cursor: _Cursor, messages: list[Message], next_offset: int) -> None:
+        if messages or cursor.queued:
+            cursor.queued += len(messages)
+            self.chunks.append(_Chunk(cursor, cursor.version, messages, next_offset))
+        else:
+            # Only control records and aborted records were passed.
+            self.chunks = deque(chunk for chunk in self.chunks if chunk.cursor is not cursor)
+            cursor.position = cursor.app_offset = next_offset

@@ -1,0 +1,152 @@
+"""What both consumer group protocols share on the broker: members, sessions and the assignor."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import Generic, NamedTuple, Self, TypeVar
+
+from confluent_kafka import ConsumerGroupState
+
+from onceflow.ids import Partition
+from onceflow.simulation.kafka.network import Network
+
+_METADATA_MAGIC = b"CGMDv2:"
+
+
+class GroupMetadata(NamedTuple):
+    """The membership under which offsets are committed.
+
+    Under KIP-848 the generation is the member epoch. It is -1 for a client that is not a member.
+    """
+
+    group_id: str
+    generation: int
+    member_id: str
+    instance_id: str | None
+
+    @property
+    def is_anonymous(self) -> bool:
+        """Whether the client does not claim to be a member."""
+        return self.generation < 0 and not self.member_id and self.instance_id is None
+
+    def encode(self) -> bytes:
+        """Return the bytes of librdkafka's ``rd_kafka_consumer_group_metadata_write``."""
+        instance = "\x01" if self.instance_id is None else f"\0{self.instance_id}\0"
+        names = f"{self.group_id}\0{self.member_id}\0{instance}".encode()
+        return _METADATA_MAGIC + self.generation.to_bytes(4, "little", signed=True) + names
+
+    @classmethod
+    def decode(cls, data: bytes) -> Self:
+        """Return the metadata that ``encode`` wrote."""
+        data = data.removeprefix(_METADATA_MAGIC)
+        group_id, member_id, instance = data[4:].decode().split("\0", 2)
+        generation = int.from_bytes(data[:4], "little", signed=True)
+        return cls(group_id, generation, member_id, None if instance == "\x01" else instance[1:-1])
+
+
+class Subscription(NamedTuple):
+    """What a consumer tells the coordinator about itself."""
+
+    client_id: str
+    instance_id: str | None
+    topics: tuple[str, ...]
+    session_timeout_s: float
+    rebalance_timeout_s: float
+
+
+@dataclass(eq=False)
+class Member:
+    """A member of a group, as the coordinator knows it."""
+
+    member_id: str
+    subscription: Subscription
+    heartbeat_s: float = 0.0
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the member waits for the coordinator, which keeps its session alive."""
+        return False
+
+
+M = TypeVar("M", bound=Member)
+
+
+class Group(ABC, Generic[M]):
+    """The members of a consumer group, under one protocol."""
+
+    def __init__(
+        self, group_id: str, network: Network, partition_count_of: Callable[[str], int]
+    ) -> None:
+        self.group_id = group_id
+        self.members: dict[str, M] = {}
+        self.generation = 0
+        self._network = network
+        self._scheduler = network.scheduler
+        self._partition_count_of = partition_count_of
+
+    @property
+    @abstractmethod
+    def state(self) -> ConsumerGroupState:
+        """The state that DescribeGroups reports."""
+
+    @abstractmethod
+    def partitions_of(self, member: M) -> Collection[Partition]:
+        """Return the partitions that are assigned to a member."""
+
+    @abstractmethod
+    def validate_commit(self, metadata: GroupMetadata, partitions: Collection[Partition]) -> None:
+        """Reject an offset commit whose membership is not valid any more."""
+
+    @abstractmethod
+    def rebalance(self) -> None:
+        """Begin to distribute the partitions anew."""
+
+    def _static_member(self, instance_id: str | None) -> M | None:
+        if instance_id is None:
+            return None
+        members = self.members.values()
+        return next((m for m in members if m.subscription.instance_id == instance_id), None)
+
+    def _add(self, member: M) -> None:
+        self.members[member.member_id] = member
+        member.heartbeat_s = self._scheduler.now
+        self._check_session(member)
+
+    def _remove(self, member: M) -> None:
+        del self.members[member.member_id]
+        self.rebalance()
+
+    def _check_session(self, member: M) -> None:
+        """Expire a session, or look again when it could expire. A restart renews all sessions."""
+        if self.members.get(member.member_id) is not member:
+            return
+        left_s = member.subscription.session_timeout_s
+        started_s = self._network.broker_started_s
+        if started_s is not None and not member.is_waiting:
+            left_s -= self._scheduler.now - max(member.heartbeat_s, started_s)
+        if left_s > 0:
+            self._scheduler.call_later(left_s + 0.001, self._check_session, member)
+            return
+        self._scheduler.count("kafka.session_expired")
+        self._scheduler.trace("kafka.session_expired", self.group_id, member.member_id)
+        self._remove(member)
+
+    def _assign_ranges(self) -> dict[str, list[Partition]]:
+        """Return each member's partitions by the range assignor, which orders by instance id."""
+        members = sorted(
+            self.members.values(), key=lambda each: each.subscription.instance_id or each.member_id
+        )
+        assignment: dict[str, list[Partition]] = {each.member_id: [] for each in members}
+        for topic in sorted({topic for each in members for topic in each.subscription.topics}):
+            readers = [each for each in members if topic in each.subscription.topics]
+            share, extra = divmod(self._partition_count_of(topic), len(readers))
+            for index, reader in enumerate(readers):
+                first = index * share + min(index, extra)
+                numbers = range(first, first + share + (index < extra))
+                assignment[reader.member_id] += [Partition(topic, number) for number in numbers]
+        self._scheduler.count("kafka.rebalance")
+        sizes = [(member_id, len(partitions)) for member_id, partitions in assignment.items()]
+        self._scheduler.trace("kafka.rebalance", self.group_id, self.generation, sizes)
+        return assignment

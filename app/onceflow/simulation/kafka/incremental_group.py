@@ -1,0 +1,163 @@
+"""The broker's side of the consumer group protocol of KIP-848, as of Kafka 4.3.
+
+The coordinator computes a target assignment, and moves each member towards it through its
+heartbeats. A partition is given to its next owner only after the former one has revoked it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from confluent_kafka import ConsumerGroupState, KafkaError
+
+from onceflow.ids import Partition
+from onceflow.simulation.kafka.group import Group, GroupMetadata, Member, Subscription
+from onceflow.simulation.kafka.network import BrokerError
+
+SESSION_TIMEOUT_S: Final = 10.0
+"""``group.consumer.session.timeout.ms`` as ``onceflow kafka start`` sets it."""
+
+HEARTBEAT_INTERVAL_S: Final = 1.0
+"""``group.consumer.heartbeat.interval.ms`` as ``onceflow kafka start`` sets it."""
+
+_AWAY: Final = -2
+"""Member epoch of a static member that has left, and keeps its partitions for its session."""
+
+
+class MemberAssignment(NamedTuple):
+    """The response to a heartbeat: the member's epoch, and the partitions that it may own."""
+
+    member_epoch: int
+    partitions: frozenset[Partition]
+
+
+@dataclass(eq=False)
+class _IncrementalMember(Member):
+    """A member. ``assigned`` and ``revoking`` have the epoch at which it got each partition."""
+
+    member_epoch: int = 0
+    previous_epoch: int = 0
+    target: list[Partition] = field(default_factory=list[Partition])
+    assigned: dict[Partition, int] = field(default_factory=dict[Partition, int])
+    revoking: dict[Partition, int] = field(default_factory=dict[Partition, int])
+    revoke_by_s: float = 0.0
+
+
+class IncrementalGroup(Group[_IncrementalMember]):
+    """A group under the protocol of KIP-848. Its generation is the group epoch."""
+
+    @property
+    def state(self) -> ConsumerGroupState:
+        """The state that librdkafka reports for the group."""
+        if not self.members:
+            return ConsumerGroupState.EMPTY
+        if all(map(self._is_reconciled, self.members.values())):
+            return ConsumerGroupState.STABLE
+        return ConsumerGroupState.UNKNOWN
+
+    def partitions_of(self, member: _IncrementalMember) -> Collection[Partition]:
+        """Return the partitions that are assigned to a member."""
+        return member.assigned
+
+    def heartbeat(
+        self,
+        member_id: str,
+        member_epoch: int,
+        subscription: Subscription,
+        owned: frozenset[Partition],
+    ) -> MemberAssignment:
+        """Handle ConsumerGroupHeartbeat. A member joins with epoch 0."""
+        if member_epoch == 0:
+            member = self._join(member_id, subscription)
+        else:
+            member = self._member(member_id, subscription.instance_id)
+            # After a lost response the member still has its previous epoch.
+            is_behind = member_epoch == member.previous_epoch and owned <= member.assigned.keys()
+            if member.member_epoch == _AWAY or not (
+                member_epoch == member.member_epoch or is_behind
+            ):
+                raise BrokerError(KafkaError.FENCED_MEMBER_EPOCH)
+        member.heartbeat_s = self._scheduler.now
+        former, member.subscription = member.subscription, subscription
+        if former.topics != subscription.topics:
+            self.rebalance()
+        if not self._is_reconciled(member):
+            self._reconcile(member, owned)
+        return MemberAssignment(member.member_epoch, frozenset(member.assigned))
+
+    def leave(self, member_id: str) -> None:
+        """Handle the heartbeat with which a member leaves."""
+        member = self._member(member_id, None)
+        if member.subscription.instance_id is None:
+            self._remove(member)
+        else:
+            member.member_epoch, member.revoking = _AWAY, {}
+
+    def validate_commit(self, metadata: GroupMetadata, partitions: Collection[Partition]) -> None:
+        """Accept an earlier epoch only for partitions that the member has kept since (KIP-1251)."""
+        member = self._member(metadata.member_id, None)
+        if metadata.generation == member.member_epoch:
+            return
+        since = member.assigned | member.revoking
+        if metadata.generation > member.member_epoch or not all(
+            each in since and since[each] <= metadata.generation for each in partitions
+        ):
+            raise BrokerError(KafkaError.ILLEGAL_GENERATION)
+
+    def rebalance(self) -> None:
+        """Start a group epoch with a new target assignment."""
+        self.generation += 1
+        for member_id, partitions in self._assign_ranges().items():
+            self.members[member_id].target = partitions
+
+    def _join(self, member_id: str, subscription: Subscription) -> _IncrementalMember:
+        if member_id in self.members:
+            return self.members[member_id]
+        former = self._static_member(subscription.instance_id)
+        if former is None:
+            member = _IncrementalMember(member_id, subscription)
+            self._add(member)
+            self.rebalance()
+            return member
+        if former.member_epoch != _AWAY:
+            self._scheduler.count("kafka.instance_unreleased")
+            raise BrokerError(KafkaError.UNRELEASED_INSTANCE_ID)
+        self._scheduler.count("kafka.static_member_replaced")
+        del self.members[former.member_id]
+        member = _IncrementalMember(member_id, former.subscription, target=former.target)
+        member.assigned = dict.fromkeys(former.assigned, 0)
+        self._add(member)
+        return member
+
+    def _member(self, member_id: str, instance_id: str | None) -> _IncrementalMember:
+        holder = self._static_member(instance_id)
+        if holder is not None and holder.member_id != member_id:
+            self._scheduler.count("kafka.instance_fenced")
+            raise BrokerError(KafkaError.FENCED_INSTANCE_ID)
+        if member_id not in self.members:
+            raise BrokerError(KafkaError.UNKNOWN_MEMBER_ID)
+        return self.members[member_id]
+
+    def _is_reconciled(self, member: _IncrementalMember) -> bool:
+        return member.member_epoch == self.generation and len(member.assigned) == len(member.target)
+
+    def _reconcile(self, member: _IncrementalMember, owned: frozenset[Partition]) -> None:
+        """Take the next step towards the member's target: first revoke, then assign."""
+        now = self._scheduler.now
+        if not owned.isdisjoint(member.revoking):
+            if now > member.revoke_by_s:
+                self._scheduler.count("kafka.rebalance_timed_out")
+                self._remove(member)
+                raise BrokerError(KafkaError.UNKNOWN_MEMBER_ID)
+            return
+        surplus = {p: member.assigned.pop(p) for p in [*member.assigned] if p not in member.target}
+        member.revoking = {} if owned.isdisjoint(surplus) else surplus
+        if member.revoking:
+            member.revoke_by_s = now + member.subscription.rebalance_timeout_s
+            return
+        if member.member_epoch != self.generation:
+            member.previous_epoch, member.member_epoch = member.member_epoch, self.generation
+        taken = {p for each in self.members.values() for p in (*each.assigned, *each.revoking)}
+        member.assigned |= {p: self.generation for p in member.target if p not in taken}

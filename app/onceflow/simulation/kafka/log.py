@@ -1,0 +1,313 @@
+"""Topics and the logs of their partitions: appends, reads, retention and compaction."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from confluent_kafka import KafkaError, Uuid
+
+from onceflow.ids import Partition
+from onceflow.kafka.records import Headers
+from onceflow.simulation.kafka.network import BrokerError
+
+_NO_LIMIT: Final = str(2**63 - 1)
+
+TOPIC_DEFAULTS: Final[Mapping[str, str]] = {
+    "cleanup.policy": "delete",
+    "compression.type": "producer",
+    "delete.retention.ms": "86400000",
+    "max.compaction.lag.ms": _NO_LIMIT,
+    "max.message.bytes": "1048588",
+    "message.timestamp.after.max.ms": "3600000",
+    "message.timestamp.before.max.ms": _NO_LIMIT,
+    "message.timestamp.type": "CreateTime",
+    "min.cleanable.dirty.ratio": "0.5",
+    "min.compaction.lag.ms": "0",
+    "min.insync.replicas": "1",
+    "retention.bytes": "-1",
+    "retention.ms": "604800000",
+    "segment.bytes": "1073741824",
+    "segment.ms": "604800000",
+    "unclean.leader.election.enable": "false",
+}
+"""Topic settings as Kafka 4 has them by default."""
+
+BATCH_OVERHEAD_BYTES: Final = 61
+"""Size of the header of a record batch."""
+
+_RECORD_OVERHEAD_BYTES: Final = 9
+"""Typical size of a record's lengths, attributes and deltas."""
+
+_BATCHES_REMEMBERED: Final = 5
+"""Batches per producer and partition whose duplicates a broker recognizes."""
+
+
+class Record(NamedTuple):
+    """A record as a producer sends it."""
+
+    key: bytes | None
+    value: bytes | None
+    timestamp_ms: int
+    headers: Headers | None
+
+
+class StoredRecord(NamedTuple):
+    """A record with its place in a topic."""
+
+    topic: str
+    partition: int
+    offset: int
+    key: bytes | None
+    value: bytes | None
+    timestamp_ms: int
+    headers: Headers | None
+
+
+def size_bytes_of(record: Record | StoredRecord) -> int:
+    """Return the uncompressed size of a record within a batch."""
+    size_bytes = _RECORD_OVERHEAD_BYTES + len(record.key or b"") + len(record.value or b"")
+    if record.headers:
+        size_bytes += sum(2 + len(name) + len(value or b"") for name, value in record.headers)
+    return size_bytes
+
+
+class ProducerEpoch(NamedTuple):
+    """A producer id with one of its epochs."""
+
+    producer_id: int
+    number: int
+
+
+class Batch(NamedTuple):
+    """Records of one producer for one partition, with the sequence number of the first."""
+
+    producer: ProducerEpoch
+    sequence: int
+    records: Sequence[Record]
+    size_bytes: int
+
+
+@dataclass(slots=True)
+class _Span:
+    """The part of one transaction that is in one partition."""
+
+    first_offset: int
+    is_aborted: bool = False
+
+
+@dataclass(slots=True)
+class _Entry:
+    """A record in a log. A tombstone gets its expiry from the first compaction that keeps it."""
+
+    offset: int
+    record: StoredRecord
+    span: _Span | None
+    expires_ms: int | None = None
+
+    @property
+    def is_aborted(self) -> bool:
+        return self.span is not None and self.span.is_aborted
+
+
+@dataclass(slots=True)
+class _ProducerState:
+    """What a partition remembers of a producer: its last batches as (sequence, offset)."""
+
+    epoch_number: int
+    next_sequence: int = 0
+    recent: deque[tuple[int, int]] = field(
+        default_factory=lambda: deque(maxlen=_BATCHES_REMEMBERED)
+    )
+
+
+_offset_of: Callable[[_Entry], int] = attrgetter("offset")
+
+
+class Topic:
+    """A topic.
+
+    Attributes:
+        committed_records: every committed record that was ever written, in commit order.
+    """
+
+    def __init__(self, name: str, topic_id: Uuid, config: Mapping[str, str]) -> None:
+        self.name = name
+        self.topic_id = topic_id
+        self.config = {**TOPIC_DEFAULTS, **config}
+        self.logs: list[Log] = []
+        self.committed_records: list[StoredRecord] = []
+
+    @property
+    def has_append_time(self) -> bool:
+        """Whether the broker replaces the timestamps of records by its own time."""
+        return self.config["message.timestamp.type"] == "LogAppendTime"
+
+    def grow(self, partition_count: int) -> None:
+        """Add partitions up to this count."""
+        self.logs += [Log(self, number) for number in range(len(self.logs), partition_count)]
+
+    def validate(self, batch: Batch, now_ms: int) -> None:
+        """Reject a batch that the topic's settings do not allow."""
+        config = self.config
+        if batch.size_bytes > int(config["max.message.bytes"]):
+            raise BrokerError(KafkaError.MSG_SIZE_TOO_LARGE)
+        if "compact" in config["cleanup.policy"] and any(r.key is None for r in batch.records):
+            raise BrokerError(KafkaError.INVALID_RECORD)
+        earliest_ms = now_ms - int(config["message.timestamp.before.max.ms"])
+        latest_ms = now_ms + int(config["message.timestamp.after.max.ms"])
+        if not self.has_append_time and not all(
+            earliest_ms <= record.timestamp_ms <= latest_ms for record in batch.records
+        ):
+            raise BrokerError(KafkaError.INVALID_TIMESTAMP)
+
+
+class Log:
+    """The log of one partition. Control records take an offset, but are not stored.
+
+    Attributes:
+        committed_offsets: offsets of all committed records that were ever written, sorted.
+        watchers: called after each change of the log's offsets.
+    """
+
+    def __init__(self, topic: Topic, number: int) -> None:
+        self.topic = topic
+        self.partition = Partition(topic.name, number)
+        self.start_offset = 0
+        self.high_watermark = 0
+        self.committed_offsets: list[int] = []
+        self.watchers: dict[Callable[[], None], None] = {}
+        self._entries: list[_Entry] = []
+        self._open: dict[int, _Span] = {}
+        self._producers: dict[int, _ProducerState] = {}
+
+    @property
+    def last_stable_offset(self) -> int:
+        """The first offset of the oldest open transaction, or else the high watermark."""
+        for span in self._open.values():
+            return max(span.first_offset, self.start_offset)
+        return self.high_watermark
+
+    def check_sequence(self, batch: Batch) -> int | None:
+        """Return the offset of a batch that is a duplicate; otherwise expect it to be appended."""
+        state = self._producers.get(batch.producer.producer_id)
+        if state is not None and batch.producer.number < state.epoch_number:
+            raise BrokerError(KafkaError.INVALID_PRODUCER_EPOCH)
+        if state is None:
+            state = _ProducerState(batch.producer.number, batch.sequence)
+        elif batch.producer.number > state.epoch_number:
+            state = _ProducerState(batch.producer.number)
+        for sequence, offset in state.recent:
+            if sequence == batch.sequence:
+                return offset
+        if batch.sequence != state.next_sequence:
+            raise BrokerError(KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER)
+        state.next_sequence += len(batch.records)
+        state.recent.append((batch.sequence, self.high_watermark))
+        self._producers[batch.producer.producer_id] = state
+        return None
+
+    def append(self, records: Sequence[Record], producer_id: int | None) -> list[StoredRecord]:
+        """Append records to the open transaction of a producer, or without a transaction."""
+        first = self.high_watermark
+        span = None if producer_id is None else self._open.setdefault(producer_id, _Span(first))
+        topic, number = self.partition
+        stored = [
+            StoredRecord(topic, number, offset, *record)
+            for offset, record in enumerate(records, first)
+        ]
+        self._entries += [_Entry(record.offset, record, span) for record in stored]
+        self.high_watermark += len(stored)
+        if span is None:
+            self.record_commit(stored)
+        self.notify()
+        return stored
+
+    def record_commit(self, records: Iterable[StoredRecord]) -> None:
+        """Add records to the history of committed records, which scenarios read."""
+        for record in records:
+            self.topic.committed_records.append(record)
+            insort(self.committed_offsets, record.offset)
+
+    def append_control_record(self, producer_id: int, *, is_commit: bool) -> None:
+        """End the transaction that a producer has open in this partition."""
+        span = self._open.pop(producer_id, None)
+        if span is not None:
+            span.is_aborted = not is_commit
+        self.high_watermark += 1
+        self.notify()
+
+    def read(
+        self, offset: int, size_bytes_max: int, *, is_read_committed: bool
+    ) -> tuple[list[StoredRecord], int]:
+        """Return the visible records from an offset on, and the offset to read next."""
+        end = self.last_stable_offset if is_read_committed else self.high_watermark
+        entries = self._entries
+        records: list[StoredRecord] = []
+        for index in range(self._index_of(offset), self._index_of(end)):
+            entry = entries[index]
+            if size_bytes_max <= 0:
+                return records, entry.offset
+            size_bytes_max -= size_bytes_of(entry.record)
+            if not (is_read_committed and entry.is_aborted):
+                records.append(entry.record)
+        return records, max(offset, end)
+
+    def first_at(self, timestamp_ms: int) -> StoredRecord | None:
+        """Return the first record whose timestamp is at least this one."""
+        records = (entry.record for entry in self._entries)
+        return next((each for each in records if each.timestamp_ms >= timestamp_ms), None)
+
+    def delete_before(self, offset: int) -> int:
+        """Advance the log start offset; return how many records that deletes."""
+        count = self._index_of(offset)
+        del self._entries[:count]
+        self.start_offset = max(self.start_offset, offset)
+        self.notify()
+        return count
+
+    def apply_retention(self, now_ms: int) -> int:
+        """Delete the oldest records, as if each had its own segment; return how many."""
+        retention_ms = int(self.topic.config["retention.ms"])
+        retention_bytes = int(self.topic.config["retention.bytes"])
+        left_bytes = sum(size_bytes_of(entry.record) for entry in self._entries)
+        start_offset = self.start_offset
+        for entry in self._entries:
+            left_bytes -= size_bytes_of(entry.record)
+            is_expired = 0 <= retention_ms < now_ms - entry.record.timestamp_ms
+            if not is_expired and not 0 <= retention_bytes <= left_bytes:
+                break
+            start_offset = entry.offset + 1
+        return self.delete_before(start_offset)
+
+    def compact(self, now_ms: int) -> int:
+        """Remove aborted and superseded records and expired tombstones; return how many."""
+        lag_ms = int(self.topic.config["min.compaction.lag.ms"])
+        cleanable: list[_Entry] = []
+        for entry in self._entries[: self._index_of(self.last_stable_offset)]:
+            if lag_ms and entry.record.timestamp_ms > now_ms - lag_ms:
+                break
+            cleanable.append(entry)
+        latest = {entry.record.key: entry for entry in cleanable if not entry.is_aborted}
+        kept = [
+            entry
+            for entry in sorted(latest.values(), key=_offset_of)
+            if entry.expires_ms is None or now_ms < entry.expires_ms
+        ]
+        for entry in kept:
+            if entry.record.value is None and entry.expires_ms is None:
+                entry.expires_ms = now_ms + int(self.topic.config["delete.retention.ms"])
+        self._entries[: len(cleanable)] = kept
+        return len(cleanable) - len(kept)
+
+    def notify(self) -> None:
+        """Call the watchers."""
+        for watcher in list(self.watchers):
+            watcher()
+
+    def _index_of(self, offset: int) -> int:
+        return bisect_left(self._entries, offset, key=_offset_of)

@@ -1,0 +1,462 @@
+"""The simulated ``confluent_kafka.Producer``, with librdkafka's transaction states."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from enum import Enum
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from confluent_kafka import KafkaError, KafkaException, TopicPartition
+
+from onceflow.ids import Partition
+from onceflow.kafka.offsets import Committed
+from onceflow.simulation.kafka.client import Client
+from onceflow.simulation.kafka.group import GroupMetadata
+from onceflow.simulation.kafka.log import ProducerEpoch, Record, size_bytes_of
+from onceflow.simulation.kafka.network import Request, at_once
+from onceflow.simulation.kafka.offsets import Offsets
+from onceflow.simulation.kafka.sender import DeliveryCallback, QueuedRecord, Sender
+
+T = TypeVar("T")
+
+_RETRY_S: Final = 0.02
+"""Wait before a request is repeated while the former transaction is still being ended."""
+
+_REGISTER_S: Final = 0.001
+"""How long librdkafka collects new partitions before it adds them to the transaction."""
+
+_FRAMING_BYTES: Final = 27
+"""What librdkafka adds to our size of a record before it compares ``message.max.bytes``."""
+
+_FENCED: Final = (KafkaError.PRODUCER_FENCED, KafkaError.INVALID_PRODUCER_EPOCH)
+_FATAL: Final = (KafkaError.INVALID_TXN_STATE, KafkaError.INVALID_TRANSACTION_TIMEOUT)
+
+
+class _State(Enum):
+    """Transaction states, with librdkafka's names."""
+
+    INIT = "Init"
+    WAIT_PID = "WaitPID"
+    READY_NOT_ACKED = "ReadyNotAcked"
+    READY = "Ready"
+    IN_TRANSACTION = "InTransaction"
+    BEGIN_COMMIT = "BeginCommit"
+    COMMITTING = "CommittingTransaction"
+    COMMIT_NOT_ACKED = "CommitNotAcked"
+    BEGIN_ABORT = "BeginAbort"
+    ABORTING = "AbortingTransaction"
+    ABORT_NOT_ACKED = "AbortedNotAcked"
+    ABORTABLE_ERROR = "AbortableError"
+    FATAL_ERROR = "FatalError"
+
+
+class _TransactionManager:
+    """A producer's transaction state, and its requests to the coordinators."""
+
+    def __init__(self, client: Client, sender: Sender, transactional_id: str) -> None:
+        self.state = _State.INIT
+        self.error: KafkaError | None = None
+        self._client = client
+        self._sender = sender
+        self._id = transactional_id
+        self._coordinator = client.broker.transactions
+        self._new_partitions: dict[Partition, None] = {}
+        self._is_registering = False
+        self._is_known_to_broker = False
+        # Grows when the requests under way become obsolete.
+        self._attempt = 0
+        sender.on_new_partition = self._register_soon
+        sender.on_failure = self._on_delivery_failure
+
+    def require(self, *states: _State) -> None:
+        """Raise the transaction's error, or else ``_STATE``, unless it is in one of the states."""
+        if self.state not in states:
+            text = f"Operation not valid in state {self.state.value}"
+            raise KafkaException(self.error or KafkaError(KafkaError._STATE, text))
+
+    def enter(self, state: _State) -> None:
+        """Change the state."""
+        self.state = state
+        self._client.wake()
+
+    def acquire_epoch(self, then: _State) -> None:
+        """Get a producer epoch in the background, and enter a state afterwards."""
+
+        def on_response(producer: ProducerEpoch) -> None:
+            self._sender.start_epoch(producer)
+            self.enter(then)
+
+        timeout_ms = int(self._client.settings.get("transaction.timeout.ms", 60_000))
+        init = partial(self._coordinator.init_producer, self._id, timeout_ms, self._sender.producer)
+        self._request("InitProducerId", init, on_response)
+
+    def begin(self) -> None:
+        """Begin a transaction, of which the broker learns with the first partition."""
+        self._is_known_to_broker = False
+        self._sender.registered.clear()
+        self.state = _State.IN_TRANSACTION
+
+    def send_offsets(
+        self, metadata: GroupMetadata, offsets: Offsets, on_done: Callable[[None], object]
+    ) -> None:
+        """Add a group to the transaction, and then its offsets."""
+        broker, producer = self._client.broker, self._producer
+        commit = partial(
+            broker.commit_offsets_in_transaction, self._id, producer, metadata, offsets
+        )
+
+        def on_added(_: None) -> None:
+            self._is_known_to_broker = True
+            self._request("TxnOffsetCommit", commit, on_done)
+
+        group = broker.offsets[metadata.group_id]
+        add = partial(self._coordinator.add, self._id, producer, [group])
+        self._request("AddOffsetsToTxn", add, on_added)
+
+    def begin_abort(self) -> None:
+        """Drop everything that has not been sent."""
+        self.state, self.error = _State.BEGIN_ABORT, None
+        self._drop_unsent()
+
+    def end(self, *, is_commit: bool) -> None:
+        """Commit or abort in the background."""
+
+        def on_ended(_: None) -> None:
+            if is_commit:
+                self.enter(_State.COMMIT_NOT_ACKED)
+            elif self._sender.has_sequence_gap:
+                self.acquire_epoch(_State.ABORT_NOT_ACKED)
+            else:
+                self.enter(_State.ABORT_NOT_ACKED)
+
+        self.state = _State.COMMITTING if is_commit else _State.ABORTING
+        if self._is_known_to_broker:
+            end = partial(self._coordinator.end, self._id, self._producer, is_commit=is_commit)
+            self._request("EndTxn", end, on_ended)
+        else:
+            on_ended(None)
+
+    def fail_abortably(self, code: int) -> None:
+        """Require the application to abort the transaction."""
+        if self.state in {_State.IN_TRANSACTION, _State.BEGIN_COMMIT, _State.COMMITTING}:
+            self.error = KafkaError(code, KafkaError(code).str(), txn_requires_abort=True)
+            self._drop_unsent()
+            self.enter(_State.ABORTABLE_ERROR)
+
+    @property
+    def _producer(self) -> ProducerEpoch:
+        return self._sender.producer or ProducerEpoch(-1, -1)
+
+    def _request(
+        self, name: str, handle: Callable[[], T], on_response: Callable[[T], object]
+    ) -> None:
+        attempt = self._attempt
+
+        def send() -> None:
+            if attempt == self._attempt:
+                self._client.coordinator.send(Request(name, at_once(handle), succeed, fail))
+
+        def succeed(response: T) -> None:
+            if attempt == self._attempt:
+                on_response(response)
+
+        def fail(code: int) -> None:
+            if code == KafkaError.CONCURRENT_TRANSACTIONS:
+                self._client.process.call_later(_RETRY_S, send)
+            elif code in _FENCED or code in _FATAL:
+                self._fail_fatally(code)
+            elif attempt == self._attempt:
+                self.fail_abortably(code)
+
+        send()
+
+    def _register_soon(self, partition: Partition) -> None:
+        self._new_partitions[partition] = None
+        if not self._is_registering:
+            self._is_registering = True
+            self._client.process.call_later(_REGISTER_S, self._register, self._attempt)
+
+    def _register(self, attempt: int) -> None:
+        if attempt != self._attempt:
+            return
+        partitions, producer = list(self._new_partitions), self._producer
+
+        def add() -> None:
+            self._coordinator.add(self._id, producer, [*map(self._client.broker.log, partitions)])
+
+        def on_added(_: None) -> None:
+            self._sender.registered.update(partitions)
+            for partition in partitions:
+                del self._new_partitions[partition]
+            self._is_registering = bool(self._new_partitions)
+            if self._is_registering:
+                self._register(attempt)
+            self._sender.send_ready()
+
+        # From here on an abort sends EndTxn, even if this request is rejected (librdkafka #4849).
+        self._is_known_to_broker = True
+        self._request("AddPartitionsToTxn", add, on_added)
+
+    def _drop_unsent(self) -> None:
+        self._attempt += 1
+        self._new_partitions, self._is_registering = {}, False
+        self._sender.purge_queued(KafkaError._PURGE_QUEUE)
+
+    def _on_delivery_failure(self, code: int) -> None:
+        if code in _FENCED:
+            self._fail_fatally(code)
+        else:
+            self.fail_abortably(code)
+
+    def _fail_fatally(self, code: int) -> None:
+        if self.state is _State.FATAL_ERROR:
+            return
+        code = KafkaError._FENCED if code in _FENCED else code
+        self.error = KafkaError(code, KafkaError(code).str(), fatal=True)
+        # confluent_kafka raises a fatal error once, from the call that serves it.
+        self._client.post(_raise, self.error)
+        self._drop_unsent()
+        self.enter(_State.FATAL_ERROR)
+
+
+def _raise(error: KafkaError) -> None:
+    raise KafkaException(error)
+
+
+class Producer:
+    """An idempotent producer; transactional if its settings have a ``transactional.id``.
+
+    A transactional call that times out goes on in the background, and calling it again resumes it.
+    """
+
+    def __init__(self, client: Client) -> None:
+        settings = client.settings
+        self.list_topics = client.list_topics
+        self._client = client
+        self._sender = Sender(client)
+        self._records_max = int(settings.get("queue.buffering.max.messages", 100_000))
+        self._queue_bytes_max = int(settings.get("queue.buffering.max.kbytes", 1_048_576)) * 1024
+        self._record_bytes_max = int(settings.get("message.max.bytes", 1_000_000))
+        self._manager: _TransactionManager | None = None
+        if "transactional.id" in settings:
+            self._manager = _TransactionManager(client, self._sender, settings["transactional.id"])
+        else:
+            producer_id = next(client.broker.transactions.producer_ids)
+            self._sender.start_epoch(ProducerEpoch(producer_id, 0))
+        client.emit_statistics(self._statistics)
+
+    def __len__(self) -> int:
+        return self._sender.record_count + len(self._client.events)
+
+    def produce(
+        self,
+        topic: str,
+        value: bytes | str | None = None,
+        key: bytes | str | None = None,
+        partition: int = -1,
+        callback: DeliveryCallback | None = None,
+        on_delivery: DeliveryCallback | None = None,
+        timestamp: int = 0,
+        headers: Mapping[str, Any] | Iterable[tuple[str, Any]] | None = None,
+    ) -> None:
+        """Queue a record. A timestamp of 0 stands for the present time."""
+        manager, sender = self._manager, self._sender
+        if manager is not None and manager.state is not _State.IN_TRANSACTION:
+            is_fatal = manager.state is _State.FATAL_ERROR
+            raise _not_produced(KafkaError._FATAL if is_fatal else KafkaError._STATE)
+        timestamp = timestamp or int(self._client.process.time() * 1000)
+        record = Record(_to_bytes(key), _to_bytes(value), timestamp, _to_headers(headers))
+        size_bytes = size_bytes_of(record)
+        if size_bytes + _FRAMING_BYTES > self._record_bytes_max:
+            raise _not_produced(KafkaError.MSG_SIZE_TOO_LARGE)
+        if (
+            sender.record_count >= self._records_max
+            or sender.size_bytes + len(record.value or b"") > self._queue_bytes_max
+        ):
+            self._client.scheduler.count("kafka.producer_queue_full")
+            raise BufferError("Local: Queue full")
+        if partition >= sender.partition_counts.get(topic, partition + 1):
+            raise _not_produced(KafkaError._UNKNOWN_PARTITION)
+        now = self._client.scheduler.now
+        sender.add(topic, QueuedRecord(record, partition, size_bytes, now, callback or on_delivery))
+
+    def poll(self, timeout: float | None = None) -> int:
+        """Serve callbacks; return how many events there were."""
+        return self._client.poll(timeout)
+
+    def flush(self, timeout: float | None = None) -> int:
+        """Send all records and serve their reports; return how many are left at the timeout."""
+        client, sender = self._client, self._sender
+        deadline_s = client.deadline(timeout)
+        sender.flushes += 1
+        try:
+            sender.send_ready()
+            client.serve()
+            while sender.record_count and client.wait(self._has_flush_work, deadline_s):
+                client.serve()
+        finally:
+            sender.flushes -= 1
+        return sender.record_count
+
+    def purge(self) -> None:
+        """Fail all records that are queued or in flight."""
+        has_records = self._sender.record_count > 0
+        self._sender.purge_queued(KafkaError._PURGE_QUEUE)
+        self._sender.purge_in_flight(KafkaError._PURGE_INFLIGHT)
+        if has_records and self._manager is not None:
+            self._manager.fail_abortably(KafkaError._PURGE_QUEUE)
+
+    def init_transactions(self, timeout: float | None = None) -> None:
+        """Fence earlier producers with this transactional id, and abort their transaction."""
+        manager = self._transactions
+        manager.require(_State.INIT, _State.WAIT_PID, _State.READY_NOT_ACKED)
+        if manager.state is _State.INIT:
+            manager.enter(_State.WAIT_PID)
+            manager.acquire_epoch(_State.READY_NOT_ACKED)
+        self._finish(_State.WAIT_PID, _State.READY_NOT_ACKED, self._client.deadline(timeout))
+
+    def begin_transaction(self) -> None:
+        """Begin a transaction."""
+        self._transactions.require(_State.READY)
+        self._transactions.begin()
+
+    def send_offsets_to_transaction(
+        self,
+        positions: Iterable[TopicPartition],
+        group_metadata: bytes,
+        timeout: float | None = None,
+    ) -> None:
+        """Add consumer offsets to the transaction. Negative offsets are silently dropped."""
+        manager = self._transactions
+        manager.require(_State.IN_TRANSACTION)
+        offsets = offsets_of(positions)
+        if not offsets:
+            return
+        responses: list[None] = []
+
+        def on_done(response: None) -> None:
+            responses.append(response)
+            self._client.wake()
+
+        manager.send_offsets(GroupMetadata.decode(group_metadata), offsets, on_done)
+        if not self._client.wait(
+            lambda: responses or manager.state is not _State.IN_TRANSACTION,
+            self._client.deadline(timeout),
+        ):
+            raise _timed_out()
+        manager.require(_State.IN_TRANSACTION)
+
+    def commit_transaction(self, timeout: float | None = None) -> None:
+        """Flush, and commit the transaction."""
+        manager, deadline_s = self._transactions, self._client.deadline(timeout)
+        if manager.state not in {_State.COMMITTING, _State.COMMIT_NOT_ACKED}:
+            manager.require(_State.IN_TRANSACTION, _State.BEGIN_COMMIT)
+            manager.enter(_State.BEGIN_COMMIT)
+            if self.flush(timeout):
+                raise _timed_out()
+            manager.require(_State.BEGIN_COMMIT)
+            manager.end(is_commit=True)
+        self._finish(_State.COMMITTING, _State.COMMIT_NOT_ACKED, deadline_s)
+
+    def abort_transaction(self, timeout: float | None = None) -> None:
+        """Drop the queued records, wait for those in flight, and abort the transaction."""
+        manager, deadline_s = self._transactions, self._client.deadline(timeout)
+        if manager.state not in {_State.ABORTING, _State.ABORT_NOT_ACKED}:
+            manager.require(_State.IN_TRANSACTION, _State.ABORTABLE_ERROR, _State.BEGIN_ABORT)
+            manager.begin_abort()
+            if self.flush(timeout):
+                raise _timed_out()
+            manager.require(_State.BEGIN_ABORT)
+            manager.end(is_commit=False)
+        self._finish(_State.ABORTING, _State.ABORT_NOT_ACKED, deadline_s)
+
+    @property
+    def _transactions(self) -> _TransactionManager:
+        if self._manager is None:
+            text = "The Transactional API requires transactional.id to be configured"
+            raise KafkaException(KafkaError(KafkaError._NOT_CONFIGURED, text))
+        return self._manager
+
+    def _has_flush_work(self) -> bool:
+        return bool(self._client.events) or not self._sender.record_count
+
+    def _finish(self, during: _State, after: _State, deadline_s: float) -> None:
+        """Wait for the background part of a transactional call, and acknowledge its result."""
+        manager = self._transactions
+        if not self._client.wait(lambda: manager.state is not during, deadline_s):
+            raise _timed_out()
+        manager.require(after)
+        manager.enter(_State.READY)
+
+    def _statistics(self) -> dict[str, Any]:
+        sender = self._sender
+        producer_id, epoch_number = sender.producer or (-1, -1)
+        state = _State.INIT if self._manager is None else self._manager.state
+        return {
+            "type": "producer",
+            "replyq": len(self._client.events),
+            "msg_cnt": sender.record_count,
+            "msg_size": sender.size_bytes,
+            "topics": {},
+            "eos": {
+                "txn_state": state.value,
+                "txn_may_enq": state is _State.IN_TRANSACTION,
+                "producer_id": producer_id,
+                "producer_epoch": epoch_number,
+            },
+        }
+
+
+class ProducerHandle:
+    """The application's reference to a producer. Dropping it ends the background work.
+
+    Timers and tracebacks refer to the producer itself, so they do not keep the handle alive.
+    """
+
+    def __init__(self, producer: Producer, client: Client) -> None:
+        self._producer = producer
+        self._client = client
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._producer, name)
+
+    def __len__(self) -> int:
+        return len(self._producer)
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __del__(self) -> None:
+        self._client.close()
+
+
+def offsets_of(positions: Iterable[TopicPartition]) -> Offsets:
+    """Return the offsets to commit for these positions, without negative ones."""
+    return {
+        Partition(each.topic, each.partition): Committed(each.offset, each.metadata or "")
+        for each in positions
+        if each.offset >= 0
+    }
+
+
+def _to_bytes(data: bytes | str | None) -> bytes | None:
+    if data is None or isinstance(data, bytes):
+        return data
+    return data.encode() if isinstance(data, str) else bytes(memoryview(data))
+
+
+def _to_headers(headers: Any) -> list[tuple[str, bytes | None]] | None:
+    if not headers:
+        return None
+    pairs: Any = headers.items() if hasattr(headers, "items") else headers
+    return [(name, _to_bytes(value)) for name, value in pairs]
+
+
+def _not_produced(code: int) -> KafkaException:
+    return KafkaException(KafkaError(code, f"Unable to produce message: {KafkaError(code).str()}"))
+
+
+def _timed_out() -> KafkaException:
+    text = "Timed out waiting for operation to finish, retry call to resume"
+    return KafkaException(KafkaError(KafkaError._TIMED_OUT, text, retriable=True))

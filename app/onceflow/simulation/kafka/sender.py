@@ -1,0 +1,286 @@
+"""A producer's queues: partitioning, lingering, batching, sequence numbers and delivery reports."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, NamedTuple
+
+from confluent_kafka import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME, KafkaError, Message
+
+from onceflow.ids import Partition
+from onceflow.kafka.partitioner import partition_for
+from onceflow.simulation.kafka.broker import Appended
+from onceflow.simulation.kafka.client import Client
+from onceflow.simulation.kafka.log import BATCH_OVERHEAD_BYTES, Batch, ProducerEpoch, Record
+from onceflow.simulation.kafka.network import Request, at_once
+
+DeliveryCallback = Callable[[KafkaError | None, Message], None]
+
+_IN_FLIGHT_MAX: Final = 5
+"""Unanswered batches per partition of a transactional producer. Other producers have one."""
+
+_METADATA_RETRY_S: Final = 1.0
+"""How often a producer asks for a topic that does not exist."""
+
+
+class QueuedRecord(NamedTuple):
+    """A record that is not delivered yet. Its partition is -1 if the application chose none."""
+
+    record: Record
+    partition: int
+    size_bytes: int
+    queued_s: float
+    on_delivery: DeliveryCallback | None
+
+
+@dataclass(slots=True, eq=False)
+class _PartitionQueue:
+    """The records for one partition.
+
+    Attributes:
+        epoch_bumps: how often a producer without transactions started its sequence anew here.
+    """
+
+    partition: Partition
+    waiting: deque[QueuedRecord] = field(default_factory=deque[QueuedRecord])
+    in_flight: dict[Request[Appended], list[QueuedRecord]] = field(
+        default_factory=dict[Request[Appended], list[QueuedRecord]]
+    )
+    next_sequence: int = 0
+    epoch_bumps: int = 0
+
+
+class Sender:
+    """Sends a producer's records in the background.
+
+    Attributes:
+        record_count: records whose delivery report has not been served yet.
+        flushes: threads that are flushing; while there is one, records do not linger.
+        registered: partitions to which a transactional producer may send.
+        on_new_partition: called when a record is queued for a partition that is not registered.
+        on_failure: called with the error code when records could not be delivered.
+        has_sequence_gap: whether a batch failed, so that the producer needs a new epoch.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self.record_count = 0
+        self.size_bytes = 0
+        self.flushes = 0
+        self.producer: ProducerEpoch | None = None
+        self.partition_counts: dict[str, int] = {}
+        self.registered: set[Partition] = set()
+        self.on_new_partition: Callable[[Partition], None] | None = None
+        self.on_failure: Callable[[int], None] | None = None
+        self.has_sequence_gap = False
+        self._client = client
+        self._random = client.scheduler.random("kafka.partitioner")
+        self._transactional_id: str | None = client.settings.get("transactional.id")
+        self._linger_s = client.seconds("linger.ms", 5)
+        self._batch_bytes = int(client.settings.get("batch.size", 1_000_000))
+        self._batch_records = int(client.settings.get("batch.num.messages", 10_000))
+        self._timeout_s = (
+            client.seconds("message.timeout.ms", 300_000)
+            if self._transactional_id is None
+            else client.seconds("transaction.timeout.ms", 60_000)
+        )
+        self._unpartitioned: dict[str, list[QueuedRecord]] = {}
+        self._queues: dict[tuple[str, int], _PartitionQueue] = {}
+        self._is_lingering = False
+        self._is_watching_timeouts = False
+
+    def start_epoch(self, producer: ProducerEpoch) -> None:
+        """Send under a new producer epoch, whose sequence numbers start at 0."""
+        self.producer, self.has_sequence_gap = producer, False
+        for queue in self._queues.values():
+            queue.next_sequence = 0
+        self.send_ready()
+
+    def add(self, topic: str, queued: QueuedRecord) -> None:
+        """Queue a record."""
+        self.record_count += 1
+        self.size_bytes += queued.size_bytes
+        if topic in self.partition_counts:
+            self._route(topic, queued)
+        elif topic in self._unpartitioned:
+            self._unpartitioned[topic].append(queued)
+        else:
+            self._unpartitioned[topic] = [queued]
+            self._request_metadata(topic)
+        if not self._is_watching_timeouts:
+            self._is_watching_timeouts = True
+            self._client.process.call_later(self._timeout_s, self._time_out)
+
+    def send_ready(self) -> None:
+        """Send all records that may be sent, unless they still linger."""
+        if self.flushes or not self._is_lingering:
+            for queue in self._queues.values():
+                if queue.waiting:
+                    self._send(queue)
+
+    def purge_queued(self, code: int) -> None:
+        """Fail the records that have not been sent."""
+        unpartitioned, self._unpartitioned = self._unpartitioned, {}
+        for topic, records in unpartitioned.items():
+            self._report(Partition(topic, -1), records, code)
+        for queue in self._queues.values():
+            self._fail_waiting(queue, code)
+
+    def purge_in_flight(self, code: int) -> None:
+        """Fail the records that are not acknowledged. The broker may still append them."""
+        for queue in self._queues.values():
+            self._fail_in_flight(queue, code)
+
+    def _request_metadata(self, topic: str) -> None:
+        handle = at_once(self._client.broker.partition_count, topic)
+        on_response = partial(self._on_metadata, topic)
+        self._client.data.send(Request("Metadata", handle, on_response, self._failed))
+
+    def _on_metadata(self, topic: str, partition_count: int) -> None:
+        if topic not in self._unpartitioned:
+            return
+        if partition_count:
+            self.partition_counts[topic] = partition_count
+            for queued in self._unpartitioned.pop(topic):
+                self._route(topic, queued)
+            self.send_ready()
+            return
+        waited_s = self._client.scheduler.now - self._unpartitioned[topic][0].queued_s
+        if waited_s < self._client.seconds("topic.metadata.propagation.max.ms", 30_000):
+            self._client.process.call_later(_METADATA_RETRY_S, self._request_metadata, topic)
+            return
+        code = KafkaError.UNKNOWN_TOPIC_OR_PART
+        self._report(Partition(topic, -1), self._unpartitioned.pop(topic), code)
+        self._failed(code)
+
+    def _route(self, topic: str, queued: QueuedRecord) -> None:
+        partition_count = self.partition_counts[topic]
+        number: int | None = queued.partition
+        if queued.partition >= partition_count:
+            self._report(Partition(topic, -1), [queued], KafkaError._UNKNOWN_PARTITION)
+            self._failed(KafkaError._UNKNOWN_PARTITION)
+            return
+        if queued.partition < 0:
+            number = partition_for(queued.record.key, partition_count)
+        if number is None:
+            number = self._random.randrange(partition_count)
+        queue = self._queues.get((topic, number))
+        if queue is None:
+            queue = self._queues[topic, number] = _PartitionQueue(Partition(topic, number))
+        queue.waiting.append(queued)
+        if self.on_new_partition is not None and queue.partition not in self.registered:
+            self.on_new_partition(queue.partition)
+        if not self._is_lingering:
+            self._is_lingering = True
+            self._client.process.call_later(self._linger_s, self._end_lingering)
+
+    def _end_lingering(self) -> None:
+        self._is_lingering = False
+        self.send_ready()
+
+    def _send(self, queue: _PartitionQueue) -> None:
+        is_transactional = self._transactional_id is not None
+        if self.producer is None or (is_transactional and queue.partition not in self.registered):
+            return
+        producer = self.producer._replace(number=self.producer.number + queue.epoch_bumps)
+        while queue.waiting and len(queue.in_flight) < (_IN_FLIGHT_MAX if is_transactional else 1):
+            self._send_batch(queue, producer)
+
+    def _send_batch(self, queue: _PartitionQueue, producer: ProducerEpoch) -> None:
+        waiting = queue.waiting
+        taken = [waiting.popleft()]
+        size_bytes = BATCH_OVERHEAD_BYTES + taken[0].size_bytes
+        while (
+            waiting
+            and len(taken) < self._batch_records
+            and size_bytes + waiting[0].size_bytes <= self._batch_bytes
+        ):
+            size_bytes += waiting[0].size_bytes
+            taken.append(waiting.popleft())
+        batch = Batch(producer, queue.next_sequence, [each.record for each in taken], size_bytes)
+        queue.next_sequence += len(taken)
+
+        def on_response(appended: Appended) -> None:
+            self._report(queue.partition, queue.in_flight.pop(request), appended)
+            self._send(queue)
+
+        def on_error(code: int) -> None:
+            self._report(queue.partition, queue.in_flight.pop(request), code)
+            self._leave_gap(queue)
+            self._failed(code)
+            self._send(queue)
+
+        produce = self._client.broker.produce
+        handle = at_once(produce, queue.partition, batch, self._transactional_id)
+        request = self._client.data.send(Request("Produce", handle, on_response, on_error))
+        queue.in_flight[request] = taken
+
+    def _leave_gap(self, queue: _PartitionQueue) -> None:
+        if self._transactional_id is None:
+            queue.epoch_bumps, queue.next_sequence = queue.epoch_bumps + 1, 0
+        else:
+            self.has_sequence_gap = True
+
+    def _failed(self, code: int) -> None:
+        self._client.scheduler.count("kafka.delivery_failed")
+        if self.on_failure is not None:
+            self.on_failure(code)
+
+    def _fail_waiting(self, queue: _PartitionQueue, code: int) -> None:
+        if queue.waiting:
+            self._report(queue.partition, list(queue.waiting), code)
+            queue.waiting.clear()
+
+    def _fail_in_flight(self, queue: _PartitionQueue, code: int) -> None:
+        for request, records in queue.in_flight.items():
+            self._client.data.cancel(request)
+            self._report(queue.partition, records, code)
+            self._leave_gap(queue)
+        queue.in_flight.clear()
+
+    def _time_out(self) -> None:
+        """Fail all undelivered records if the oldest one has timed out."""
+        groups: list[Iterable[QueuedRecord]] = [*self._unpartitioned.values()]
+        for queue in self._queues.values():
+            groups += [queue.waiting, *queue.in_flight.values()]
+        oldest_s = min((each.queued_s for group in groups for each in group), default=None)
+        self._is_watching_timeouts = False
+        if oldest_s is None or self._client.is_closed:
+            return
+        left_s = oldest_s + self._timeout_s - self._client.scheduler.now
+        if left_s > 0:
+            self._is_watching_timeouts = True
+            self._client.process.call_later(left_s + 0.001, self._time_out)
+            return
+        self.purge_in_flight(KafkaError._MSG_TIMED_OUT)
+        self.purge_queued(KafkaError._MSG_TIMED_OUT)
+        self._failed(KafkaError._MSG_TIMED_OUT)
+
+    def _report(
+        self, partition: Partition, records: list[QueuedRecord], result: Appended | int
+    ) -> None:
+        self._client.post(self._serve_report, partition, records, result)
+
+    def _serve_report(
+        self, partition: Partition, records: list[QueuedRecord], result: Appended | int
+    ) -> None:
+        self.record_count -= len(records)
+        self.size_bytes -= sum(each.size_bytes for each in records)
+        for index, queued in enumerate(records):
+            if queued.on_delivery is not None:
+                message = _delivered(partition, queued.record, index, result)
+                queued.on_delivery(message.error(), message)
+
+
+def _delivered(partition: Partition, record: Record, index: int, result: Appended | int) -> Message:
+    """Return the message of a delivery report, for the record at an index of its batch."""
+    timestamp = TIMESTAMP_CREATE_TIME, record.timestamp_ms
+    if isinstance(result, int):
+        error = KafkaError(result)
+        return Message(*partition, None, record.key, record.value, None, error, timestamp)
+    if result.append_time_ms is not None:
+        timestamp = TIMESTAMP_LOG_APPEND_TIME, result.append_time_ms
+    offset = result.offset + index
+    return Message(*partition, offset, record.key, record.value, None, None, timestamp)
