@@ -26,7 +26,7 @@ from onceflow.environment import env
 from onceflow.simulation.scheduler import Scheduler
 
 _LIBRARIES: Final = ("faust", "mode")
-_HASHED_BY_ADDRESS: Final = (mode.Service, faust.Channel, Collection)
+_HASHED_BY_ADDRESS: Final[tuple[Any, ...]] = (mode.Service, faust.Channel, Collection)
 
 _active: list[Scheduler] = []
 """The scheduler of the simulation that is running, if any."""
@@ -88,7 +88,7 @@ def _references(module: str) -> list[tuple[dict[str, Any], str, object]]:
 def _namespaces(module: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """Yield the globals of a module, and the keyword defaults of its functions and methods."""
     yield module
-    classes = [each for each in module.values() if issubclass(type(each), type)]
+    classes: list[Any] = [each for each in module.values() if issubclass(type(each), type)]
     for value in [*module.values(), *(each for cls in classes for each in vars(cls).values())]:
         if type(value) is FunctionType and value.__kwdefaults__:
             yield value.__kwdefaults__

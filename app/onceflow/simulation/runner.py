@@ -18,7 +18,7 @@ import subprocess
 import sys
 import tempfile
 import traceback
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -79,7 +79,7 @@ def run_in_subprocesses(
 
 
 @contextmanager
-def run_directory() -> Iterator[Path]:
+def run_directory() -> Generator[Path]:
     """Create the data directory of one run, in memory where possible, and remove it afterwards."""
     with tempfile.TemporaryDirectory(dir=os.environ.get(_SCRATCH)) as directory:
         yield Path(directory)
@@ -88,7 +88,7 @@ def run_directory() -> Iterator[Path]:
 @contextmanager
 def _server(
     target: str, runs_per_child: int, environ: Mapping[str, str]
-) -> Iterator[subprocess.Popen[bytes]]:
+) -> Generator[subprocess.Popen[bytes]]:
     path = os.pathsep.join(str(Path(each).resolve()) for each in sys.path)
     with subprocess.Popen(
         [sys.executable, "-m", __name__, target, str(runs_per_child)],

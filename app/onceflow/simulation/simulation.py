@@ -97,7 +97,7 @@ class Simulation:
             return self.scheduler.run(main)
 
     def add_worker(self, make_app: Callable[[], Any]) -> Worker:
-        """Add a machine. Each of its processes calls `make_app`; `Worker.start` starts the first."""
+        """Add a machine that is not started yet. Each of its processes calls `make_app`."""
         name = f"worker-{len(self.workers)}"
         worker = Worker(self.scheduler, name, self.directory / name, make_app)
         worker.on_exit.append(partial(self._check_exit, worker))
@@ -150,9 +150,7 @@ class Simulation:
 
     def _check_exit(self, worker: Worker, ended: Exit) -> None:
         if not ended.was_requested and not self.is_expected_exit(ended):
-            cause = (
-                "".join(traceback.format_exception(ended.error, limit=-4)) if ended.error else ""
-            )
+            cause = "".join(traceback.format_exception(ended.error, limit=-4))
             kind = f"worker exited: {type(ended.error).__name__}"
             self.report(kind, f"{worker.name} exited with code {ended.code}\n{cause}")
 
@@ -172,7 +170,7 @@ class _Listeners(logging.Handler):
         self._listeners = listeners
 
     def handle(self, record: logging.LogRecord) -> bool:
-        """Pass a record on without the handler's lock, which a killed thread would never release."""
+        """Pass a record on without the handler's lock, which a killed thread could keep."""
         for listener in self._listeners:
             listener(record)
         return True

@@ -28,7 +28,7 @@ async def test_readings_that_succeed_beside_it_delay_nothing(monkeypatch, read, 
         asked.append((now_s[0], partition))
         return {}
 
-    monkeypatch.setattr(forgotten_ends, "monotonic", lambda: now_s[0])
+    monkeypatch.setattr(forgotten_ends.env, "monotonic", lambda: now_s[0])
     ends = forgotten_ends.ForgottenEnds(end)
     for now_s[0] in range(0, 45, 5):
         with pytest.raises(Pending):

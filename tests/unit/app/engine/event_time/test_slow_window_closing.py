@@ -70,7 +70,7 @@ async def test_an_epoch_closes_for_longer_if_it_has_made_as_many_windows_or_no_r
     changed, waiting, closed, monkeypatch, tmp_path
 ):
     now_s = [100.0]
-    monkeypatch.setattr("onceflow.engine.event_time.callbacks.time.monotonic", lambda: now_s[0])
+    monkeypatch.setattr("onceflow.engine.event_time.callbacks.env.monotonic", lambda: now_s[0])
     app = make_app()
 
     def close(*window):

@@ -25,7 +25,7 @@ class Reading:
     def __init__(self, monkeypatch):
         self.now_s = 0.0
         self.pieces = []
-        monkeypatch.setattr(room.time, "monotonic", lambda: self.now_s)
+        monkeypatch.setattr(room.env, "monotonic", lambda: self.now_s)
         self.at = Input(Partition("in", 0))
 
     def arrived(self, run):

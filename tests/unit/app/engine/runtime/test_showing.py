@@ -108,7 +108,7 @@ async def test_a_commit_that_does_not_end_is_shown(tmp_path, monkeypatch):
     app = new_app()
     async with TopologyDriver(app, tmp_path, sinks="real"):
         gate, now_s = runtime_of(app).gate, [100.0]
-        monkeypatch.setattr(status.time, "monotonic", lambda: now_s[0])
+        monkeypatch.setattr(status.env, "monotonic", lambda: now_s[0])
         assert shown(app).commit_for_s == 0
         gate.closed = True
         assert shown(app).commit_for_s == 0

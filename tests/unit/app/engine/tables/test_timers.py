@@ -321,7 +321,7 @@ async def test_callbacks_that_fail_slowly_do_not_keep_each_other_from_being_skip
 ):
     """As when what they call does not answer: each commit skips some."""
     now_s, commits = [0], []
-    monkeypatch.setattr(callbacks, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
+    monkeypatch.setattr(callbacks, "env", SimpleNamespace(monotonic=lambda: now_s[0]))
     app = onceflow.App("shop", topic_partitions=1, on_error="skip")
 
     async def call(_):
