@@ -116,13 +116,13 @@ faults: programs $(DEVELOPING) ## run RUNS=n repeatable fault-injection tests fr
 		--results=$(or $(FILE),.cache/faults.jsonl) $(if $(MATRIX),--fault-matrix=$(MATRIX)) $(ARGS)
 
 # A failure prints its seed, and what led to it. ARGS=--mutations puts known bugs in and looks for
-# them. ENGINE=epochs is workers with two-phase sinks, the others are the replicated group.
+# them. ENGINE=workers is the whole engine (epochs is an alias); raft and paxos are the coordinator.
 SIMULATE_GROUP = $(BIN)/python -m onceflow_consensus.testing.simulator --engine $(ENGINE)
-SIMULATE_SINKS = $(BIN)/python tests/simulation/epochs.py
+SIMULATE_WORKERS = PYTHONPATH=tests $(BIN)/python -m simulation.workers
 SIMULATED = --first $(SEED) $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
-sim: $(DEVELOPING) ## run SEEDS=n deterministic simulations starting at SEED=s; ENGINE=raft|paxos|epochs|all
-	$(if $(filter-out epochs,$(ENGINE)),$(SIMULATE_GROUP) $(SIMULATED))
-	$(if $(filter epochs all,$(ENGINE)),$(SIMULATE_SINKS) $(SIMULATED))
+sim: $(DEVELOPING) ## run SEEDS=n deterministic simulations starting at SEED=s; ENGINE=workers|raft|paxos|all
+	$(if $(filter-out workers epochs,$(ENGINE)),$(SIMULATE_GROUP) $(SIMULATED))
+	$(if $(filter workers epochs all,$(ENGINE)),$(SIMULATE_WORKERS) $(SIMULATED))
 
 nexmark: maven $(DEVELOPING) ## run the Nexmark queries and verify them with DuckDB; ARGS="--queries q0,q17 --runs killed --events N"
 	$(BIN)/python tests/nexmark_check $(ARGS)

@@ -1,0 +1,126 @@
+"""Simulates generated programs on several real workers, with faults: make sim ENGINE=workers.
+
+A failing seed is shrunk, and printed with the command that repeats it. The exit code is 0 only if
+no seed failed and, in a large sweep, all rare paths were reached.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+import time
+from collections import Counter
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+
+from simulation.workers import coverage
+from simulation.workers.plan import describe, draw_plan
+from simulation.workers.shrink import SHRINK_S, Shrinker
+from simulation.workers.sweep import Outcome, run_requests, run_seeds
+
+RESULTS = Path(".cache/sim-workers.jsonl")
+PROGRESS_S = 30.0
+
+
+def parse(arguments: list[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="make sim ENGINE=workers", description=__doc__)
+    add = parser.add_argument
+    add("--first", type=int, default=0, help="the first seed")
+    add("--seeds", type=int, default=coverage.SEEDS_FOR_PAIRS, help="the number of seeds")
+    add("--jobs", "--processes", type=int, default=os.cpu_count() or 1)
+    add("--keep-going", action="store_true", help="list all failing seeds, and shrink none")
+    add("--shrink-s", type=float, default=SHRINK_S, help="time limit for shrinking")
+    add("--log", action="store_true", help="run the first seed, and print its plan and events")
+    add("--plan", type=Path, help="run this shrunk plan with the first seed")
+    add("--mutation", "--broken", metavar="NAME", help="put one known fault into the engine")
+    add("--mutations", nargs="*", metavar="NAME", help="check that known faults are found")
+    add("--results", type=Path, default=RESULTS, help="append a line of JSON for each seed")
+    return parser.parse_args(arguments)
+
+
+def print_problems(outcome: Outcome) -> None:
+    for kind, detail in dict(reversed(outcome.problems)).items():
+        print(f"seed {outcome.seed}: {kind}: {detail}", flush=True)
+
+
+def repeat(options: argparse.Namespace, engine: dict) -> bool:
+    """Run one seed or plan."""
+    request = {"seed": options.first, "is_verbose": options.log}
+    if options.plan:
+        request["plan"] = json.loads(options.plan.read_text())
+    else:
+        print(describe(draw_plan(options.first)), flush=True)
+    [outcome] = run_requests([request], **engine)
+    print_problems(outcome)
+    print(f"digest {outcome.digest}, {outcome.virtual_s:.1f} s in {outcome.cpu_s:.2f} CPU-s")
+    return not outcome.problems
+
+
+def shrink(failure: Outcome, options: argparse.Namespace, engine: dict) -> None:
+    mutation = f" --mutation {options.mutation}" if options.mutation else ""
+    command = 'make sim ENGINE=workers SEED={} ARGS="--log{}"'
+    print(f"Repeat it with: {command.format(failure.seed, mutation)}\nShrinking...", flush=True)
+    shrinker = Shrinker(failure)
+    shrinker.run(options.shrink_s, **engine)
+    path = options.results.with_name(f"sim-plan-{failure.seed}.json")
+    path.write_bytes(msgspec.json.encode(shrinker.plan))
+    print(describe(shrinker.plan))
+    print_problems(shrinker.outcome)
+    arguments = f"{mutation} --plan {path}"
+    print(f"Repeat the shrunk plan with: {command.format(shrinker.outcome.seed, arguments)}")
+
+
+def sweep(options: argparse.Namespace, engine: dict) -> bool:
+    """Run the seeds, and print what they reached."""
+    seeds = range(options.first, options.first + options.seeds)
+    reached, failures, totals = coverage.Coverage(), [], Counter()
+    shown_s = time.monotonic()
+    options.results.parent.mkdir(parents=True, exist_ok=True)
+    outcomes = run_seeds(seeds, jobs=options.jobs, **engine)
+    with closing(outcomes), options.results.open("a", buffering=1) as results:
+        for outcome in outcomes:
+            reached.add(outcome)
+            totals.update(seeds=1, cpu_s=outcome.cpu_s, virtual_s=outcome.virtual_s)
+            line = {name: vars(outcome)[name] for name in ("seed", "digest", "cpu_s", "problems")}
+            results.write(json.dumps(line) + "\n")
+            if outcome.problems:
+                failures.append(outcome)
+                print_problems(outcome)
+                if not options.keep_going:
+                    break
+            if time.monotonic() - shown_s > PROGRESS_S:
+                shown_s = time.monotonic()
+                print(
+                    f"{totals['seeds']} of {len(seeds)} seeds, {len(failures)} failed", flush=True
+                )
+    if failures and not options.keep_going:
+        shrink(failures[0], options, engine)
+        return False
+    print(reached.table())
+    for gap in (gaps := reached.gaps()):
+        print(f"never reached: {gap}")
+    print(
+        f"{totals['seeds']} seeds, {len(failures)} failed; {totals['virtual_s']:.0f} s of virtual "
+        f"time in {totals['cpu_s']:.0f} CPU-s"
+    )
+    return not failures and not gaps
+
+
+def main(arguments: list[str]) -> int:
+    options, engine = parse(arguments), {}
+    if options.mutations is not None or options.mutation:
+        from simulation.workers import mutations  # noqa: PLC0415
+
+        if options.mutations is not None:
+            return int(not mutations.hunt(options.mutations, options.first, options.jobs))
+        engine = mutations.subprocess_options(options.mutation)
+    run = repeat if options.log or options.plan else sweep
+    return int(not run(options, engine))
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

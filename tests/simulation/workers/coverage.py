@@ -1,0 +1,50 @@
+"""The rare paths that a sweep must reach, alone and in pairs.
+
+A sweep that passes proves little if it never reached the code where faults hide. So a large sweep
+also fails if a path that is listed here was never reached, or if two of the `PAIRED` paths never
+occurred close together. A path is a name that was given to `Scheduler.count`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import combinations
+
+SEEDS_FOR_PATHS = 500
+SEEDS_FOR_PAIRS = 2000
+"""The sizes from which a sweep must reach all paths, and all pairs."""
+
+PAIR_WINDOW_S = 1.0
+"""Two paths form a pair if they are reached within this much virtual time."""
+
+PAIRED = ()
+REQUIRED = ()
+RARE_PATHS = frozenset(PAIRED)
+
+
+class Coverage:
+    """Counts the seeds that reached each path and each pair."""
+
+    def __init__(self) -> None:
+        self.seeds = 0
+        self.paths = Counter()
+        self.pairs = Counter()
+
+    def add(self, outcome) -> None:
+        self.seeds += 1
+        self.paths.update(outcome.paths.keys())
+        self.pairs.update(map(tuple, outcome.pairs))
+
+    def gaps(self) -> list[str]:
+        """Return the paths and pairs that a sweep of this size should have reached, but did not."""
+        paths = [*REQUIRED, *PAIRED] if self.seeds >= SEEDS_FOR_PATHS else []
+        pairs = combinations(sorted(PAIRED), 2) if self.seeds >= SEEDS_FOR_PAIRS else []
+        return [path for path in paths if not self.paths[path]] + [
+            " with ".join(pair) for pair in pairs if not self.pairs[pair]
+        ]
+
+    def table(self) -> str:
+        lines = [f"{seeds:>7}  {path}" for path, seeds in sorted(self.paths.items())]
+        pairs = sorted((self.pairs[pair], pair) for pair in combinations(sorted(PAIRED), 2))
+        lines += [f"{seeds:>7}  {' with '.join(pair)}" for seeds, pair in pairs[:5]]
+        return "\n".join(["  seeds  path, and the five rarest pairs", *lines])

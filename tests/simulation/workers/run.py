@@ -1,0 +1,72 @@
+"""Runs one seed. The subprocesses of a sweep import this module and call `run_request`."""
+
+from __future__ import annotations
+
+import importlib
+import logging
+import pkgutil
+import time
+from collections import deque
+from functools import partial
+
+import msgspec
+
+import onceflow
+from onceflow.simulation.runner import run_directory
+from onceflow.simulation.simulation import Simulation
+from simulation.workers.coverage import PAIR_WINDOW_S, RARE_PATHS
+from simulation.workers.plan import Plan, draw_plan
+from simulation.workers.scenario import run_plan
+
+
+def run_request(request: dict) -> dict:
+    """Run the plan of a seed, or the given plan with the timing of that seed."""
+    seed = request["seed"]
+    plan = msgspec.convert(request["plan"], Plan) if request.get("plan") else draw_plan(seed)
+    started_s = time.process_time()
+    with run_directory() as directory:
+        simulation = Simulation(seed, directory)
+        pairs = record_pairs(simulation)
+        if request.get("is_verbose"):
+            print_events(simulation)
+        simulation.run(partial(run_plan, plan, simulation))
+    return {
+        "problems": simulation.problems[:20],
+        "digest": simulation.digest,
+        "paths": simulation.scheduler.paths,
+        "pairs": sorted(pairs),
+        "virtual_s": simulation.scheduler.now,
+        "cpu_s": time.process_time() - started_s,
+    }
+
+
+def record_pairs(simulation: Simulation) -> set[tuple[str, str]]:
+    """Return a set that collects the pairs of rare paths that are reached close together."""
+    pairs, recent = set(), deque()
+
+    def reached(path: str) -> None:
+        if path in RARE_PATHS:
+            now = simulation.scheduler.now
+            while recent and recent[0][0] < now - PAIR_WINDOW_S:
+                recent.popleft()
+            pairs.update((min(path, other), max(path, other)) for _, other in recent)
+            recent.append((now, path))
+
+    simulation.scheduler.on_count.append(reached)
+    return pairs
+
+
+def print_events(simulation: Simulation) -> None:
+    scheduler, formatter = simulation.scheduler, logging.Formatter()
+
+    def print_record(record: logging.LogRecord) -> None:
+        print(f"{scheduler.now:.6f} {scheduler.current} {formatter.format(record)}")
+
+    scheduler.on_trace.append(lambda text: "('log'," in text or print(text))
+    simulation.on_log.append(print_record)
+
+
+# Import once, before the server forks, what every run would otherwise import again.
+for module in pkgutil.walk_packages(onceflow.__path__, "onceflow."):
+    if module.name.split(".")[1] in {"columns", "engine", "state"}:
+        importlib.import_module(module.name)

@@ -1,0 +1,43 @@
+"""Runs many seeds in subprocesses."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable
+from contextlib import closing
+from dataclasses import dataclass, field
+
+from onceflow.simulation.runner import Crash, run_in_subprocesses
+
+TARGET = "simulation.workers.run:run_request"
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result of one seed. `problems` has `(kind, detail)` pairs, and is empty if it passed."""
+
+    seed: int
+    problems: list
+    digest: str = ""
+    paths: dict = field(default_factory=dict)
+    pairs: list = field(default_factory=list)
+    virtual_s: float = 0.0
+    cpu_s: float = 0.0
+
+    @property
+    def kinds(self) -> set[str]:
+        return {kind for kind, _ in self.problems}
+
+
+def run_requests(requests: Iterable[dict], target=TARGET, **options) -> Generator[Outcome]:
+    """Yield the outcome of each request; see `run.run_request` and `run_in_subprocesses`."""
+    with closing(run_in_subprocesses(target, requests, **options)) as results:
+        for request, result in results:
+            if isinstance(result, Crash):
+                yield Outcome(request["seed"], [("the simulation crashed", result.message)])
+            else:
+                yield Outcome(request["seed"], **result)
+
+
+def run_seeds(seeds: Iterable[int], **options) -> Generator[Outcome]:
+    """Yield the outcome of each seed, in order of completion."""
+    return run_requests(({"seed": seed} for seed in seeds), **options)
