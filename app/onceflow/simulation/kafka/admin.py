@@ -39,9 +39,8 @@ _NODE: Final = Node(BROKER_ID, HOST, PORT)
 _TOPIC_NAME: Final = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 
 _OPERATIONS: Final[list[Any]] = [
-    admin.AclOperation[name]
-    for name in ("READ", "WRITE", "CREATE", "DELETE", "ALTER", "DESCRIBE")
-    + ("DESCRIBE_CONFIGS", "ALTER_CONFIGS")
+    *(admin.AclOperation[name] for name in ("READ", "WRITE", "CREATE", "DELETE", "ALTER")),
+    *(admin.AclOperation[name] for name in ("DESCRIBE", "DESCRIBE_CONFIGS", "ALTER_CONFIGS")),
 ]
 """What every client may do, as the broker has no ACLs."""
 

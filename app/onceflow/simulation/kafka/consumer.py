@@ -176,7 +176,7 @@ class Consumer(AssignableConsumer):
         rows: list[TopicPartition] = []
         for partition in asked:
             offset, metadata = found.get(partition, (None, ""))
-            place = (*partition, OFFSET_INVALID if offset is None else offset)
+            place = partition.topic, partition.number, OFFSET_INVALID if offset is None else offset
             rows.append(TopicPartition(*place, metadata) if metadata else TopicPartition(*place))
         return rows
 

@@ -41,6 +41,9 @@ class _Ends(NamedTuple):
     high_watermark: int
 
 
+_UNKNOWN_ENDS: Final = _Ends(OFFSET_INVALID, OFFSET_INVALID)
+
+
 class _Fetched(NamedTuple):
     """One partition's part of a fetch response."""
 
@@ -71,7 +74,7 @@ class _Cursor:
     app_offset: int = OFFSET_INVALID
     version: int = 0
     queued: int = 0
-    ends: _Ends = _Ends(OFFSET_INVALID, OFFSET_INVALID)
+    ends: _Ends = _UNKNOWN_ENDS
     are_ends_current: bool = False
     eof_offset: int = OFFSET_INVALID
     is_halted: bool = False
@@ -330,13 +333,7 @@ class Fetcher:
         self._client.wake()
 
     def _on_records(self, cursor: _Cursor, fetched: _Fetched) -> None:
-        kind = fetched.timestamp_type
-        messages = [
-            Message(
-                topic, number, offset, key, value, headers and [*headers], None, (kind, time_ms)
-            )
-            for topic, number, offset, key, value, time_ms, headers in fetched.records
-        ]
+        messages = [_message(record, fetched.timestamp_type) for record in fetched.records]
         has_advanced = 0 <= cursor.next_offset < fetched.next_offset or bool(messages)
         cursor.next_offset = fetched.next_offset
         cursor.ends, cursor.are_ends_current = fetched.ends, True
@@ -377,3 +374,10 @@ class Fetcher:
             # Only control records and aborted records were passed.
             self.chunks = deque(chunk for chunk in self.chunks if chunk.cursor is not cursor)
             cursor.position = cursor.app_offset = next_offset
+
+
+def _message(record: StoredRecord, timestamp_type: int) -> Message:
+    topic, number, offset, key, value, timestamp_ms, headers = record
+    own_headers: Any = headers and [*headers]
+    timestamp = timestamp_type, timestamp_ms
+    return Message(topic, number, offset, key, value, own_headers, None, timestamp)

@@ -81,7 +81,7 @@ class Group(ABC, Generic[M]):
     ) -> None:
         self.group_id = group_id
         self.members: dict[str, M] = {}
-        self.generation = 0
+        self.generation: int = 0
         self._network = network
         self._scheduler = network.scheduler
         self._partition_count_of = partition_count_of

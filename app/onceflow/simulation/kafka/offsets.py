@@ -20,7 +20,7 @@ Offsets = dict[Partition, Committed]
 
 
 class _Write(NamedTuple):
-    """An offset with its position in the offsets topic. The later write wins, not the later commit."""
+    """An offset and its position in the offsets topic. The last write wins, not the last commit."""
 
     position: int
     committed: Committed

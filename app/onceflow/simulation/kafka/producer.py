@@ -440,10 +440,10 @@ def offsets_of(positions: Iterable[TopicPartition]) -> Offsets:
     }
 
 
-def _to_bytes(data: bytes | str | None) -> bytes | None:
+def _to_bytes(data: bytes | bytearray | str | None) -> bytes | None:
     if data is None or isinstance(data, bytes):
         return data
-    return data.encode() if isinstance(data, str) else bytes(memoryview(data))
+    return data.encode() if isinstance(data, str) else bytes(data)
 
 
 def _to_headers(headers: Any) -> list[tuple[str, bytes | None]] | None:
