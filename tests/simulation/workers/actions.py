@@ -1,0 +1,143 @@
+"""What operators and clients do while a program runs: strong queries, pauses and state edits."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from functools import partial
+from typing import Any
+
+from onceflow.errors import DataAtRisk, Unanswered
+from onceflow.operate.pausing import Pause, tell_workers
+from onceflow.operate.reset import ResetWish
+from onceflow.operate.reset_doing import WRITER, look
+from onceflow.operate.state_by_hand import do_change, plan_change
+from onceflow.operate.stored_rows import find_source
+from onceflow.simulation.kafka import CommittedTransaction
+from onceflow.simulation.simulation import Simulation
+from onceflow.simulation.sinks import Database
+from onceflow.simulation.worker import Worker, WorkerUnavailable
+from simulation.workers.ledger import Ledger
+from simulation.workers.model import AgentPause, Query, StateEdit
+from simulation.workers.program import Program
+
+QUERY_WAIT_S = 0.3
+PAUSE_NOTICED_S = 11
+"""Workers apply a pause within 10 s. The rest is for the records that they had already read."""
+STOP_S = 60
+EDIT_ATTEMPTS = 20
+EDIT_RETRY_S = 3
+
+
+class QueryClient:
+    """Sends strong queries, and checks that they are linearizable."""
+
+    def __init__(self, simulation: Simulation, ledger: Ledger) -> None:
+        self._simulation = simulation
+        self._ledger = ledger
+        self._history: defaultdict[tuple[str, str], list[int | None]] = defaultdict(lambda: [None])
+        """The values that each queried key has had after each commit."""
+
+    def add_commit(self) -> None:
+        for query in self._ledger.plan.queries:
+            value = self._ledger.changelogs[query.table].get(query.key)
+            self._history[query.table, query.key].append(value)
+
+    def run(self, start_s: float) -> None:
+        simulation = self._simulation
+        for query in self._ledger.plan.queries:
+            simulation.sleep(max(0, start_s + query.at_s - simulation.scheduler.now))
+            for worker in simulation.workers:
+                self._send(query, worker)
+
+    def _send(self, query: Query, worker: Worker) -> None:
+        async def look_up(app: Any) -> int | None:
+            table = app.tables[query.table]
+            return (await table.lookup(query.key, read="strong", wait=QUERY_WAIT_S)).value
+
+        history = self._history[query.table, query.key]
+        first = len(history) - 1
+        try:
+            value = worker.call(look_up, timeout_s=10 * QUERY_WAIT_S)
+        except (Unanswered, WorkerUnavailable):
+            self._simulation.scheduler.count("program.query_unanswered")
+            return
+        self._simulation.scheduler.count("program.query_answered")
+        if value not in history[first:]:
+            kind = "stale value" if value in history else "uncommitted value"
+            detail = f"{worker} answered {query} with {value}, expected one of {history[first:]}"
+            self._simulation.report(f"strong query: {kind}", detail)
+
+
+class Operator:
+    """Runs the code of the commands ``agent pause``, ``agent resume`` and ``state set``."""
+
+    def __init__(self, simulation: Simulation, ledger: Ledger, program: Program) -> None:
+        self._simulation = simulation
+        self._ledger = ledger
+        self._program = program
+
+    def pause_agent(self, pause: AgentPause) -> None:
+        """Pause an agent and resume it. Without faults, it must not make progress in between."""
+        simulation, ledger = self._simulation, self._ledger
+        agent = next(each for each in ledger.plan.agents if each.name == pause.agent)
+        simulation.sleep(pause.at_s)
+        simulation.wait_until(lambda: ledger.commits, STOP_S)  # the application's topics exist
+        self._send_pause(pause.agent, Pause.BEGINS)
+        simulation.sleep(PAUSE_NOTICED_S)
+        consumed = ledger.consumed[ledger.source_topic(agent) or ""]
+        count = len(consumed)
+        simulation.sleep(pause.duration_s - PAUSE_NOTICED_S)
+        if consumed[count:] and not ledger.plan.faults:
+            simulation.report("paused agent made progress", str(consumed[count:]))
+        self._send_pause(pause.agent, Pause.ENDS)
+
+    def _send_pause(self, agent: str, pause: Pause) -> None:
+        async def command() -> None:
+            tell_workers(self._program.make_app(), agent, pause, "operator")
+
+        self._simulation.run_command(command)
+
+    def add_commit(self, transaction: CommittedTransaction) -> None:
+        """Note what an edit adds to a sum. Call this before the ledger has the transaction."""
+        edit, ledger = self._ledger.plan.state_edit, self._ledger
+        if edit and transaction.transactional_id.endswith(WRITER) and transaction.records:
+            before = ledger.changelogs[edit.table].get(edit.key, 0)
+            ledger.edits[edit.table, edit.key] = edit.value - before
+
+    def edit_state(self, edit: StateEdit, databases: list[Database]) -> None:
+        """Stop all workers, set a value, and start the workers again."""
+        simulation, workers = self._simulation, self._simulation.workers
+        simulation.wait_until(lambda: self._ledger.offsets, STOP_S)
+        for _ in range(EDIT_ATTEMPTS):
+            if self._stop_workers() and not any(each.prepared for each in databases):
+                try:
+                    simulation.run_command(partial(self._set_state, edit))
+                    break
+                except DataAtRisk:  # sessions and transactions of killed workers have to expire
+                    simulation.scheduler.count("program.state_set_refused")
+            else:  # only a worker can resolve the transactions that are in doubt
+                for worker in workers:
+                    worker.start()
+            simulation.sleep(EDIT_RETRY_S)
+        if not self._ledger.edits:
+            simulation.report("state set: never applied", str(edit))
+        for worker in workers:
+            worker.start()
+
+    def _stop_workers(self) -> bool:
+        workers = self._simulation.workers
+        for worker in workers:
+            if worker.process is None and worker.restart_s is not None:
+                worker.start()  # instead of its supervisor, which would do so later
+            worker.restart_s = None
+        self._simulation.sleep(0.01)
+        for worker in workers:
+            worker.stop()
+        return self._simulation.wait_until(lambda: not any(w.process for w in workers), STOP_S)
+
+    async def _set_state(self, edit: StateEdit) -> None:
+        app = self._program.make_app()
+        source = await find_source(app, edit.table, None)
+        change = plan_change(app, source, edit.key, str(edit.value))
+        await asyncio.to_thread(do_change, app, change, await look(app, ResetWish(), []))

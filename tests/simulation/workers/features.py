@@ -1,0 +1,34 @@
+"""Names the features that a run has exercised, so that a sweep can count them and their pairs."""
+
+from __future__ import annotations
+
+from simulation.workers.ledger import Ledger
+from simulation.workers.library import Service
+from simulation.workers.model import JOIN_SOURCES, Plan
+
+
+def features_of(plan: Plan, ledger: Ledger, service: Service) -> list[str]:
+    """Return the features of a plan, and the rare things that happened when it ran."""
+    features = {f"step.{step}" for step in plan.steps}
+    features |= {f"sink.{sink}" for sink in plan.sinks}
+    features |= {f"failure.{event}" for event in service.events}
+    for agent in plan.agents:
+        features |= {f"source.{agent.source}", f"style.{agent.style}", f"on_error.{agent.on_error}"}
+        if agent.source in JOIN_SOURCES:
+            features.add(f"stream_join.{plan.stream_join.how}")
+    facts = {
+        "concurrency": any(agent.concurrency > 1 for agent in plan.agents),
+        "several_workers": plan.workers > 1,
+        "static_membership": plan.has_static_membership,
+        "consumer_protocol": plan.settings.get("group_protocol") == "consumer",
+        "table_join": plan.table_join and not plan.table_join.has_foreign_key,
+        "foreign_key_join": plan.table_join and plan.table_join.has_foreign_key,
+        "idle_timeout": plan.idle_after_s,
+        "agent_pause": plan.pause,
+        "state_set": ledger.edits,
+        "malformed_record": any(each.is_malformed for each in plan.records),
+        "addressed_record": any(each.reader for each in plan.records),
+        "dead_letter": ledger.dead_letters,
+        "skipped_record": ledger.skipped,
+    }
+    return sorted(features | {name for name, is_true in facts.items() if is_true})

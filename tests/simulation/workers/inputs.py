@@ -1,0 +1,50 @@
+"""Appends the input records of a plan to the simulated cluster."""
+
+from __future__ import annotations
+
+import json
+from itertools import count
+
+from onceflow.engine.records.dead_letters import READERS
+from onceflow.kafka.partitioner import partition_for
+from onceflow.simulation.kafka import Cluster
+from simulation.workers.library import SENTINEL, weight
+from simulation.workers.model import Plan, Record
+
+SENTINEL_AHEAD_MS = 2_500_000
+"""How much later than all other records a sentinel is: longer than any chain of grace periods."""
+
+
+def append(cluster: Cluster, record: Record) -> None:
+    """Append a record to the partition of its key."""
+    readers = json.dumps([record.topic, record.reader]).encode()
+    cluster.append(
+        record.topic,
+        record.key.encode(),
+        _value_of(record),
+        timestamp_ms=record.time_ms,
+        headers=[(READERS, readers)] if record.reader else None,
+        gap=record.gap,
+    )
+
+
+def append_sentinels(cluster: Cluster, plan: Plan) -> None:
+    """End each input partition with a record that moves its watermark past all windows."""
+    time_ms = max((each.time_ms for each in plan.records), default=0) + SENTINEL_AHEAD_MS
+    for topic in plan.topics:
+        for number in range(plan.partitions):
+            keys = (f"{SENTINEL}-{topic}-{each}" for each in count())
+            key = next(each for each in keys if partition_of(plan, each) == number)
+            append(cluster, Record(SENTINEL, topic, key, key, time_ms, at_s=0))
+
+
+def partition_of(plan: Plan, key: str) -> int:
+    return partition_for(key.encode(), plan.partitions) or 0
+
+
+def _value_of(record: Record) -> bytes | None:
+    if record.is_tombstone:
+        return None
+    fields = {"id": record.id, "key": record.key, "group": record.group}
+    text = json.dumps(fields | {"time_ms": record.time_ms, "weight": weight(record.id)})
+    return (text[:-1] if record.is_malformed else text).encode()

@@ -1,0 +1,170 @@
+"""Collects what has been committed to Kafka, in the form in which the oracle needs it."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+from collections import defaultdict
+from typing import Any, NamedTuple
+
+from onceflow.engine.records import dead_letters
+from onceflow.ids import Partition
+from onceflow.observe.events import LogEvent
+from onceflow.observe.logs import EventLine
+from onceflow.simulation.kafka import CommittedTransaction, StoredRecord
+from onceflow.simulation.simulation import Simulation
+from simulation.workers.library import SENTINEL
+from simulation.workers.model import APP_ID, DIRECT_SOURCES, PLAIN_TABLES, Agent, Plan, Source
+
+_IDS = re.compile(rb'"id": ?"(\w+)"')
+
+
+class Position(NamedTuple):
+    topic: str
+    partition: int
+    offset: int
+
+
+class Delivery(NamedTuple):
+    """A record that an agent or a join reads. ``id`` is that of `library.Item`."""
+
+    id: str
+    key: str
+    time_ms: int
+    position: Position | None = None
+
+
+class Output(NamedTuple):
+    """A record of the topic "out".
+
+    Attributes:
+        fields: the elements of its value after the kind.
+        wall_s: when it was committed.
+        stream_times_ms: the largest event time below each committed offset at that moment.
+    """
+
+    key: str
+    fields: list[Any]
+    wall_s: float
+    stream_times_ms: dict[Partition, int]
+
+
+class DeadLetter(NamedTuple):
+    agent: str
+    position: Position
+    error: str
+
+
+def ids_in(value: bytes | None) -> str:
+    """Return the id of the record or the pair in a serialized value, even a malformed one."""
+    return "+".join(each.decode() for each in _IDS.findall(value or b""))
+
+
+def delivery_of(record: StoredRecord) -> Delivery:
+    position = Position(record.topic, record.partition, record.offset)
+    key = (record.key or b"").decode()
+    return Delivery(ids_in(record.value), key, record.timestamp_ms, position)
+
+
+class Ledger:
+    """The committed input and output of a program.
+
+    Attributes:
+        consumed: per topic the records below the committed offsets, without sentinels.
+        outputs: per kind the records of the topic "out", in commit order.
+        changelogs: per plain table the entries that its changelog has.
+        skipped: the errors with which each agent has logged that it skips a record.
+        edits: per table and key what ``state set`` has added to the value.
+    """
+
+    def __init__(self, plan: Plan, simulation: Simulation) -> None:
+        self.plan = plan
+        self.records = {each.id: each for each in plan.records}
+        self.commits = 0
+        self.consumed: defaultdict[str, list[Delivery]] = defaultdict(list)
+        self.outputs: defaultdict[str, list[Output]] = defaultdict(list)
+        self.dead_letters: list[DeadLetter] = []
+        self.changelogs: dict[str, dict[str, Any]] = {
+            table: {} for step in PLAIN_TABLES for table in plan.tables_of(step)
+        }
+        self.skipped: defaultdict[tuple[str, Position], list[str]] = defaultdict(list)
+        self.edits: dict[tuple[str, str], int] = {}
+        self.offsets: dict[Partition, int] = {}
+        self._simulation = simulation
+        self._stream_times_ms: dict[Partition, int] = {}
+        self._changelog_tables = {f"{APP_ID}-{name}-changelog": name for name in self.changelogs}
+
+    def add(self, transaction: CommittedTransaction) -> bool:
+        """Take in a committed transaction, and return whether it has changed anything."""
+        self.commits += 1
+        has_advanced = self._advance_offsets()
+        for record in transaction.records:
+            self._add_record(record)
+        return has_advanced or bool(transaction.records)
+
+    def add_log(self, record: logging.LogRecord) -> None:
+        if isinstance(record.msg, EventLine) and record.msg.event is LogEvent.RECORD_SKIPPED:
+            keys: Any = record.msg.keys
+            position = Position(keys["topic"], keys["partition"], keys["offset"])
+            self.skipped[keys["agent"], position].append(keys["error"])
+
+    def topic(self, name: str) -> list[StoredRecord]:
+        """Return the committed records of a topic."""
+        return self._simulation.kafka.records(name)
+
+    def deliveries(self, name: str) -> list[Delivery]:
+        """Return the committed records of a topic, without sentinels."""
+        found = map(delivery_of, self.topic(name))
+        return [each for each in found if SENTINEL not in each.id]
+
+    def repartition_topics(self) -> list[str]:
+        return [name for name in self._simulation.kafka.topics() if name.endswith("-repartition")]
+
+    def source_topic(self, agent: Agent) -> str | None:
+        """Return the topic whose records an agent's steps receive, if there is one."""
+        if agent.source in DIRECT_SOURCES:
+            return str(agent.source)
+        if agent.source is Source.JOIN:
+            return f"{APP_ID}-joined-pairs"
+        name = "shared" if agent.source is Source.REPARTITIONED else agent.name
+        return next((each for each in self.repartition_topics() if f"-{name}-" in each), None)
+
+    def _advance_offsets(self) -> bool:
+        has_advanced = False
+        for partition, committed in self._simulation.kafka.committed(APP_ID).items():
+            start, end = self.offsets.get(partition, 0), committed.offset or 0
+            if end == start or "onceflow" in partition.topic or partition.topic.startswith("__"):
+                continue
+            if end < start:
+                self._simulation.report("committed offset moved back", f"{partition}: {end}")
+                continue
+            has_advanced, self.offsets[partition] = True, end
+            for record in self.topic(partition.topic):
+                if record.partition == partition.number and start <= record.offset < end:
+                    self._consume(partition, delivery_of(record))
+        return has_advanced
+
+    def _consume(self, partition: Partition, delivery: Delivery) -> None:
+        if delivery.time_ms > self._stream_times_ms.get(partition, 0):
+            self._stream_times_ms = self._stream_times_ms | {partition: delivery.time_ms}
+        if SENTINEL not in delivery.id:
+            self.consumed[partition.topic].append(delivery)
+
+    def _add_record(self, record: StoredRecord) -> None:
+        if record.topic == "out":
+            kind, *fields = json.loads(record.value)
+            wall_s = self._simulation.scheduler.wall_s
+            output = Output(record.key.decode(), fields, wall_s, self._stream_times_ms)
+            self.outputs[kind].append(output)
+        elif record.topic == f"{APP_ID}-dead-letter":
+            headers = {name: value.decode() for name, value in record.headers}
+            position = Position(
+                headers[dead_letters.TOPIC],
+                int(headers[dead_letters.PARTITION]),
+                int(headers[dead_letters.OFFSET]),
+            )
+            for agent in json.loads(headers.get(dead_letters.READERS, '["", "a sink"]'))[1:]:
+                self.dead_letters.append(DeadLetter(agent, position, headers[dead_letters.ERROR]))
+        elif table := self._changelog_tables.get(record.topic):
+            self.changelogs[table][json.loads(record.key)] = json.loads(record.value or "null")

@@ -1,0 +1,317 @@
+"""The plan of one simulation: a program, its input, the workers, operator actions and faults.
+
+A plan is plain data. `plan` draws it from a seed, `program` turns it into Python source, and
+`scenario` runs it. Nothing in a plan refers to another element by position, so removing an element
+leaves the behaviour of the others as it was.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum, auto
+
+from onceflow.simulation.faults import Fault
+
+APP_ID = "sim"
+KEYS = ("k0", "k1", "k2", "k3", "k4")
+WINDOW_S = 10
+HOP_S = 5
+SESSION_GAP_S = 4
+ALWAYS = 10**9
+"""The number of attempts on which a permanent failure occurs."""
+
+
+class Source(StrEnum):
+    """What an agent reads."""
+
+    A = auto()
+    B = auto()
+    REPARTITIONED = auto()
+    """The result of ``app.group_by()`` on topic a."""
+    GROUP_BY = auto()
+    """Topic a, through the agent's own ``stream.group_by()``."""
+    ASYNC_GROUP_BY = auto()
+    """The same with a key function that awaits."""
+    JOIN = auto()
+    """The stream-stream join of a and b."""
+    JOIN_AT_ONCE = auto()
+
+
+class Style(StrEnum):
+    """How an agent iterates over its stream."""
+
+    PLAIN = auto()
+    EVENTS = auto()
+    NOACK = auto()
+    FILTER = auto()
+    RETURN = auto()
+    AHEAD = auto()
+    AHEAD_BATCH = auto()
+    TWO_TASKS = auto()
+    TAKE = auto()
+    FILTER_TAKE = auto()
+    PROCESSOR_TAKE = auto()
+    BATCHES = auto()
+
+
+class Step(StrEnum):
+    """One thing that an agent does for each record. `templates.STEP_CODE` has the code."""
+
+    SEND = auto()
+    SEND_HEADERS = auto()
+    TASK = auto()
+    ROW = auto()
+    SLEEP = auto()
+    FALLBACK = auto()
+    CURRENT_EVENT = auto()
+    COUNT = auto()
+    LIST = auto()
+    NESTED = auto()
+    SET = auto()
+    GLOBAL = auto()
+    BALANCE = auto()
+    TIMER = auto()
+    DEADLINE = auto()
+    WALL_DEADLINE = auto()
+    TUMBLING = auto()
+    HOPPING = auto()
+    EXPIRING = auto()
+    SESSION = auto()
+    SLOW_SESSION = auto()
+    SLIDING = auto()
+    CHAINED = auto()
+    AGGREGATE = auto()
+    HOPPING_AGGREGATE = auto()
+    SESSION_AGGREGATE = auto()
+    LOOKUP = auto()
+    VERSIONED_LOOKUP = auto()
+
+
+class Sink(StrEnum):
+    TWO_PHASE = auto()
+    OUTBOX = auto()
+    SQLITE = auto()
+    FILES = auto()
+    TOPIC = auto()
+
+
+class Error(StrEnum):
+    """How an attempt fails."""
+
+    VALUE_ERROR = auto()
+    OS_ERROR = auto()
+    TIMEOUT = auto()
+    """An ``asyncio.timeout`` in the agent expires."""
+    HANG = auto()
+    """The agent exceeds the processing timeout."""
+    REJECTED_ROW = auto()
+    """The two-phase sink rejects the agent's row."""
+
+
+DIRECT_SOURCES = (Source.A, Source.B)
+OWN_GROUP_BYS = (Source.GROUP_BY, Source.ASYNC_GROUP_BY)
+REPARTITIONED_SOURCES = (Source.REPARTITIONED, *OWN_GROUP_BYS)
+JOIN_SOURCES = (Source.JOIN, Source.JOIN_AT_ONCE)
+LIST_STYLES = (Style.TAKE, Style.FILTER_TAKE, Style.PROCESSOR_TAKE, Style.BATCHES)
+AHEAD_STYLES = (Style.AHEAD, Style.AHEAD_BATCH)
+AGGREGATES = (Step.AGGREGATE, Step.HOPPING_AGGREGATE, Step.SESSION_AGGREGATE)
+LOOKUPS = (Step.LOOKUP, Step.VERSIONED_LOOKUP)
+DEADLINES = (Step.DEADLINE, Step.WALL_DEADLINE)
+PLAIN_TABLES = (Step.COUNT, Step.GLOBAL, Step.BALANCE, Step.LIST, Step.NESTED)
+SHARED_TABLES = (
+    *(Step.COUNT, Step.LIST, Step.NESTED, Step.SET, Step.GLOBAL),
+    *(Step.TUMBLING, Step.HOPPING, Step.EXPIRING),
+)
+"""Steps for which all agents with the same source use one table."""
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """An input record.
+
+    Attributes:
+        id: the name of its topic and a number, such as ``a7``.
+        group: its key after a repartition, and its foreign key.
+        time_ms: its event time, since the Unix epoch.
+        at_s: when it is appended, since the start of the run.
+        gap: the number of offsets that are skipped before it.
+        reader: the only agent that it is addressed to, as after ``dlq replay``.
+    """
+
+    id: str
+    topic: str
+    key: str
+    group: str
+    time_ms: int
+    at_s: float
+    gap: int = 0
+    is_malformed: bool = False
+    is_tombstone: bool = False
+    reader: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """An agent's failure on its first ``times`` attempts at a record, or at each pair of it.
+
+    Attributes:
+        before: the step before which the agent fails, or ``"ahead"`` for its async I/O call. If
+            the agent has no such step, it fails after the last one.
+    """
+
+    record: str
+    before: str
+    error: Error
+    times: int
+
+
+@dataclass(frozen=True, slots=True)
+class Agent:
+    name: str
+    source: Source
+    style: Style
+    steps: tuple[Step, ...]
+    on_error: str = "retry"
+    retries_max: int = 3
+    concurrency: int = 1
+    list_size: int = 2
+    has_isolated_partitions: bool = False
+    sinks: tuple[Sink, ...] = ()
+    failures: tuple[Failure, ...] = ()
+
+    @property
+    def key_field(self) -> str:
+        """The field of a value that has the key under which the agent receives it."""
+        return "group" if self.source in REPARTITIONED_SOURCES else "key"
+
+    @property
+    def is_ordered(self) -> bool:
+        """Whether the agent processes the records of a partition in offset order."""
+        return self.concurrency == 1 and self.style is not Style.TWO_TASKS
+
+    def table(self, step: Step) -> str:
+        """Return the name of the table that a step uses."""
+        is_shared = step in SHARED_TABLES and self.source in (*DIRECT_SOURCES, Source.REPARTITIONED)
+        return f"{step}_{self.source if is_shared else self.name}"
+
+
+@dataclass(frozen=True, slots=True)
+class StreamJoin:
+    """The arguments of the join that agents with a join as their source read."""
+
+    how: str = "inner"
+    within_s: tuple[int, int] = (-2, 6)
+    right: str = "b"
+    """The right topic. The left one is always topic a."""
+    is_repartitioned: bool = False
+    """Whether topic a passes through ``app.group_by()`` first."""
+
+
+@dataclass(frozen=True, slots=True)
+class TableJoin:
+    """A join of two tables, which follow the topics ``left`` and "right"."""
+
+    how: str
+    left: str
+    has_foreign_key: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Query:
+    """A strong query for one key of a count table, which is sent to each worker in turn."""
+
+    at_s: float
+    table: str
+    key: str
+
+
+@dataclass(frozen=True, slots=True)
+class AgentPause:
+    """``onceflow agent pause``, and ``resume`` after a while."""
+
+    agent: str
+    at_s: float
+    duration_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class StateEdit:
+    """``onceflow state set`` on a count table, for which all workers are stopped.
+
+    It runs when the faults have ended. Records from ``at_s`` on are appended after it.
+    """
+
+    at_s: float
+    table: str
+    key: str
+    value: int
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """Everything that happens in one simulation.
+
+    Attributes:
+        settings: arguments of the application.
+        sleep_share: the probability that a sleeping step suspends.
+        callback_s: how long each window or timer callback blocks the event loop.
+        callback_failure_share: the share of callbacks that fail. They fail once, or always if the
+            application's ``on_error`` is "skip".
+        idle_after_s: the idle timeout, by which the last windows close. Without one, a sentinel
+            record with a much later event time ends each partition.
+        history_s: how long the versioned table keeps replaced values.
+        cleanups_s: when the brokers apply retention and compaction.
+    """
+
+    seed: int
+    agents: tuple[Agent, ...]
+    records: tuple[Record, ...]
+    settings: dict[str, int | str]
+    workers: int = 1
+    partitions: int = 1
+    has_static_membership: bool = False
+    grace_s: int = 0
+    stream_join: StreamJoin = StreamJoin()
+    table_join: TableJoin | None = None
+    sleep_share: float = 0.0
+    callback_s: float = 0.0
+    callback_failure_share: float = 0.0
+    idle_after_s: int | None = None
+    history_s: int = 86_400
+    queries: tuple[Query, ...] = ()
+    pause: AgentPause | None = None
+    state_edit: StateEdit | None = None
+    cleanups_s: tuple[float, ...] = ()
+    faults: tuple[Fault, ...] = ()
+
+    @property
+    def skips_failed_callbacks(self) -> bool:
+        return self.settings.get("on_error") == "skip"
+
+    @property
+    def steps(self) -> set[Step]:
+        return {step for agent in self.agents for step in agent.steps}
+
+    @property
+    def sinks(self) -> list[Sink]:
+        return sorted({sink for agent in self.agents for sink in agent.sinks})
+
+    @property
+    def topics(self) -> list[str]:
+        """The input topics that the program reads."""
+        topics = {topic for agent in self.agents for topic in self.topics_of(agent)}
+        if self.table_join:
+            topics |= {self.table_join.left, "right"}
+        if self.steps.intersection(LOOKUPS):
+            topics.add("right")
+        return sorted(topics)
+
+    def topics_of(self, agent: Agent) -> tuple[str, ...]:
+        """Return the input topics from which an agent's records come."""
+        if agent.source in JOIN_SOURCES:
+            return "a", self.stream_join.right
+        return ("b",) if agent.source is Source.B else ("a",)
+
+    def tables_of(self, step: Step) -> list[str]:
+        """Return the names of the tables that all agents use for a step."""
+        return sorted({agent.table(step) for agent in self.agents if step in agent.steps})

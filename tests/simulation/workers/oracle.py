@@ -1,0 +1,266 @@
+"""What must be true after every commit: the effects are those of the records below the offsets.
+
+A worker can be killed after any commit, so a correct result at the end of a run proves less. Each
+check yields the problems that it finds.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from onceflow.simulation.faults import FaultKind
+from onceflow.simulation.simulation import Problem
+from simulation.workers.ledger import DeadLetter, Delivery, Ledger
+from simulation.workers.library import failure_of, passes_filter, weight
+from simulation.workers.model import (
+    ALWAYS,
+    DEADLINES,
+    DIRECT_SOURCES,
+    LOOKUPS,
+    OWN_GROUP_BYS,
+    PLAIN_TABLES,
+    Agent,
+    Plan,
+    Sink,
+    Source,
+    Step,
+    Style,
+)
+
+SENDING_STEPS = (Step.SEND, Step.SEND_HEADERS, Step.TASK, Step.SLIDING, *LOOKUPS)
+"""Steps that send one record per item, whose kind is the step and whose first field is the tag."""
+
+Processed = dict[Agent, list[Delivery]]
+"""Per agent the records whose effects must exist."""
+
+
+def compare(what: str, found: Iterable[Any], expected: Iterable[Any]) -> Iterator[Problem]:
+    """Compare two multisets."""
+    found, expected = Counter(found), Counter(expected)
+    if dict(found) == dict(expected):
+        return
+    if surplus := found - expected:
+        yield Problem(f"{what}: duplicated or unexpected", str(dict(surplus)))
+    if missing := expected - found:
+        yield Problem(f"{what}: lost", str(dict(missing)))
+
+
+def tag_of(agent: Agent, delivery: Delivery) -> str:
+    return f"{agent.name}:{delivery.id}"
+
+
+def tags_for(sink: Sink, processed: Processed) -> list[str]:
+    """Return the tags of the rows that a sink must have."""
+    agents = [agent for agent in processed if sink in agent.sinks]
+    return [tag_of(agent, each) for agent in agents for each in processed[agent]]
+
+
+def is_from(agents: Iterable[Agent], tag: str) -> bool:
+    return any(tag.startswith(f"{agent.name}:") for agent in agents)
+
+
+def processed_records(ledger: Ledger) -> Processed:
+    """Return the processed records of all agents that read a topic, and so have offsets."""
+    processed: Processed = {}
+    for agent in ledger.plan.agents:
+        if agent.source is not Source.JOIN_AT_ONCE:
+            dropped = _dropped_positions(ledger, agent)
+            processed[agent] = [
+                each
+                for each in ledger.consumed[ledger.source_topic(agent) or ""]
+                if _reaches_steps(ledger, agent, each)
+                and not _always_fails(ledger, agent, each)
+                and each.position not in dropped
+            ]
+    return processed
+
+
+def check_commit(ledger: Ledger, processed: Processed) -> Iterator[Problem]:
+    """Check everything in Kafka that the given agents and the repartitions have written."""
+    yield from _check_dead_letters(ledger)
+    yield from _check_failed_records(ledger)
+    yield from _check_repartitions(ledger)
+    for agent, deliveries in processed.items():
+        yield from _check_sends(ledger, agent, deliveries)
+    yielded = [json.loads(each.value)["tag"] for each in ledger.topic("yielded")]
+    own = [tag for tag in yielded if is_from(processed, tag)]
+    yield from compare("yielded records", own, tags_for(Sink.TOPIC, processed))
+    for step in PLAIN_TABLES:
+        for table, entries in table_writes(processed, step).items():
+            found = ledger.changelogs[table]
+            for problem in check_table(ledger, step, table, entries, found):
+                yield Problem(f"changelog of {problem.kind}", problem.detail)
+
+
+def table_writes(processed: Processed, step: Step) -> dict[str, dict[str, Delivery]]:
+    """Return per table of a step the records that have been written to it, by tag."""
+    tables: defaultdict[str, dict[str, Delivery]] = defaultdict(dict)
+    for agent, deliveries in processed.items():
+        if step in agent.steps:
+            tables[agent.table(step)] |= {tag_of(agent, each): each for each in deliveries}
+    return tables
+
+
+def check_table(
+    ledger: Ledger, step: Step, table: str, writes: dict[str, Delivery], found: dict[str, Any]
+) -> Iterator[Problem]:
+    """Check the entries of a table without windows."""
+    if step in (Step.LIST, Step.NESTED, Step.SET):
+        members = [
+            (key, tag)
+            for key, value in found.items()
+            for tag in (value["nested"]["tags"] if step is Step.NESTED else value)
+        ]
+        yield from compare(step, members, [(each.key, tag) for tag, each in writes.items()])
+        return
+    sums = {key: added for (name, key), added in ledger.edits.items() if name == table}
+    for tag, each in writes.items():
+        sums[each.key] = sums.get(each.key, 0) + weight(tag)
+    if step is Step.BALANCE:
+        for fired in ledger.outputs["fired"]:
+            if (tag := fired.fields[0]) in writes:
+                sums[fired.key] += weight(f"fee {tag}")
+    if found != sums:
+        yield Problem(f"{step}: wrong sum", f"{table} has {found}, expected {sums}")
+
+
+def _check_sends(ledger: Ledger, agent: Agent, deliveries: list[Delivery]) -> Iterator[Problem]:
+    expected = [(each.key, tag_of(agent, each)) for each in deliveries]
+    prefix = f"{agent.name}:"
+    for step in agent.steps:
+        if step in SENDING_STEPS:
+            sent = [(each.key, each.fields[0]) for each in ledger.outputs[step]]
+        elif step in DEADLINES:
+            outputs, start = ledger.outputs["deadline"], [agent.table(step), "set"]
+            sent = [(each.key, each.fields[2]) for each in outputs if each.fields[:2] == start]
+        else:
+            continue
+        sent = [(key, tag) for key, tag in sent if tag.startswith(prefix)]
+        problems = list(compare(step, sent, expected))
+        yield from problems
+        # A stable sort by key keeps the order in which each key's records were sent.
+        is_checked = agent.is_ordered and agent.source is not Source.JOIN_AT_ONCE and not problems
+        if is_checked and _by_key(sent) != _by_key(expected):
+            yield Problem(f"{step}: out of order", f"{_by_key(sent)}, expected {_by_key(expected)}")
+
+
+def _by_key(entries: list[tuple[str, str]]) -> list[tuple[str, str]]:
+    return sorted(entries, key=lambda entry: entry[0])
+
+
+def _check_repartitions(ledger: Ledger) -> Iterator[Problem]:
+    owners = {ledger.source_topic(each): each for each in ledger.plan.agents}
+    for topic in ledger.repartition_topics():
+        owner = owners.get(topic)
+        is_own = owner is not None and owner.source in OWN_GROUP_BYS
+        dropped = _dropped_positions(ledger, owner) if is_own else ()
+        expected = [
+            (record.id, record.group if owner else record.key, record.time_ms)
+            for each in ledger.consumed["a"]
+            if not (record := ledger.records[each.id]).is_malformed and each.position not in dropped
+        ]
+        found = [(each.id, each.key, each.time_ms) for each in ledger.deliveries(topic)]
+        yield from compare("repartitioned records", found, expected)
+
+
+def _check_dead_letters(ledger: Ledger) -> Iterator[Problem]:
+    letters = Counter((each.agent, each.position) for each in ledger.dead_letters)
+    agents = {agent.name: agent for agent in ledger.plan.agents}
+    for letter in ledger.dead_letters:
+        consumed = ledger.consumed[letter.position.topic]
+        delivery = next((each for each in consumed if each.position == letter.position), None)
+        if letters[letter.agent, letter.position] > 1:
+            yield Problem("dead letter: duplicated", str(letter))
+        elif delivery is None:
+            if not _is_sentinel_given_up(ledger, agents.get(letter.agent), letter):
+                yield Problem("dead letter: committed without its offset", str(letter))
+        elif not _may_be_dead_lettered(ledger, agents.get(letter.agent), delivery, letter):
+            yield Problem("dead letter: of a good record", f"{delivery.id}: {letter}")
+
+
+def _check_failed_records(ledger: Ledger) -> Iterator[Problem]:
+    letters = {(each.agent, each.position) for each in ledger.dead_letters}
+    for agent in ledger.plan.agents:
+        if agent.on_error == "skip":
+            continue
+        consumed = ledger.consumed[ledger.source_topic(agent) or ""]
+        if agent.source in OWN_GROUP_BYS:
+            consumed = [*consumed, *(e for e in ledger.consumed["a"] if _is_malformed(ledger, e))]
+        for each in consumed:
+            if _always_fails(ledger, agent, each) and (agent.name, each.position) not in letters:
+                yield Problem("dead letter: lost", tag_of(agent, each))
+
+
+def _is_sentinel_given_up(ledger: Ledger, agent: Agent | None, letter: DeadLetter) -> bool:
+    topic, number, offset = letter.position
+    is_consumed = offset < ledger.offsets.get((topic, number), 0)
+    return (
+        is_consumed and agent is not None and _is_caused_by_faults(ledger.plan, agent, letter.error)
+    )
+
+
+def _may_be_dead_lettered(
+    ledger: Ledger, agent: Agent | None, delivery: Delivery, letter: DeadLetter
+) -> bool:
+    if agent is None:  # a repartition or a join
+        return _is_malformed(ledger, delivery)
+    if agent.on_error == "skip":
+        return False
+    if _always_fails(ledger, agent, delivery):
+        return True
+    if _is_caused_by_faults(ledger.plan, agent, letter.error):
+        return True
+    failure = failure_of(agent, delivery.id)
+    if failure is None or not _reaches_steps(ledger, agent, delivery):
+        return False
+    # An agent that fails on 16 records in a row gets no more retries.
+    retries = 0 if len(ledger.dead_letters) > 16 else agent.retries_max
+    return agent.on_error == "dead_letter" or (
+        agent.on_error == "retry" and failure.times > retries
+    )
+
+
+def _is_caused_by_faults(plan: Plan, agent: Agent, error: str) -> bool:
+    """Return whether the injected faults can make an agent give up a good record with an error."""
+    if "record_bound_s" in error:  # a suspended process exceeds the processing timeout
+        return any(fault.kind is FaultKind.PAUSE for fault in plan.faults)
+    # A record is taken for a poison pill when its partition has lost several owners in a row.
+    losses = len(plan.faults) + sum(fault.kind is FaultKind.STALE_DISK for fault in plan.faults)
+    return "the process died" in error and losses > agent.retries_max
+
+
+def _dropped_positions(ledger: Ledger, agent: Agent) -> set[Any]:
+    """Return the positions that an agent has dead-lettered, or has skipped because of faults."""
+    dropped = {each.position for each in ledger.dead_letters if each.agent == agent.name}
+    for (name, position), errors in ledger.skipped.items():
+        if name == agent.name and _is_caused_by_faults(ledger.plan, agent, errors[-1]):
+            dropped.add(position)
+    return dropped
+
+
+def _is_malformed(ledger: Ledger, delivery: Delivery) -> bool:
+    return delivery.id in ledger.records and ledger.records[delivery.id].is_malformed
+
+
+def _is_addressed(ledger: Ledger, agent: Agent, delivery: Delivery) -> bool:
+    """Return whether a record is for an agent. One for an unknown agent is for all."""
+    reader = ledger.records[delivery.id].reader if agent.source in DIRECT_SOURCES else None
+    if reader in (None, agent.name):
+        return True
+    return all(each.name != reader or each.source != agent.source for each in ledger.plan.agents)
+
+
+def _reaches_steps(ledger: Ledger, agent: Agent, delivery: Delivery) -> bool:
+    has_filter = agent.style in (Style.FILTER, Style.FILTER_TAKE)
+    return _is_addressed(ledger, agent, delivery) and (not has_filter or passes_filter(delivery.id))
+
+
+def _always_fails(ledger: Ledger, agent: Agent, delivery: Delivery) -> bool:
+    if _is_malformed(ledger, delivery):
+        return _is_addressed(ledger, agent, delivery)
+    failure = failure_of(agent, delivery.id)
+    is_permanent = failure is not None and failure.times == ALWAYS
+    return is_permanent and _reaches_steps(ledger, agent, delivery)

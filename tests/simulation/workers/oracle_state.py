@@ -1,0 +1,130 @@
+"""What must be true of the workers' stores and of the sinks once all input has been processed."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.tables.shapes import shape_of
+from onceflow.operate.stored_rows import StateRow, StateSource, rows_of
+from onceflow.simulation.simulation import Problem
+from onceflow.simulation.sinks import Database
+from simulation.workers.ledger import Ledger
+from simulation.workers.library import SENTINEL
+from simulation.workers.model import APP_ID, KEYS, PLAIN_TABLES, Plan, Sink, Step
+from simulation.workers.oracle import Processed, check_table, compare, table_writes, tags_for
+from simulation.workers.oracle_joins import latest_records, version_at
+
+Stores = dict[str, dict[Any, Any]]
+"""The entries of each table."""
+
+ROWS_MAX = 10_000
+
+
+async def read_stores(app: Any) -> Stores:
+    """Return the entries that a worker's own stores have."""
+    return {
+        name: {key: value for key, value in table.items() if f"{SENTINEL}-" not in str(key)}
+        for name, table in app.tables.items()
+        if not name.startswith("tables")  # the internal state of the table-table join
+    }
+
+
+def merge_stores(plan: Plan, workers: list[Stores]) -> tuple[Stores, list[Problem]]:
+    """Combine the partitions of all workers, and check that global tables are alike on all."""
+    merged: Stores = {}
+    problems = []
+    replicated = plan.tables_of(Step.GLOBAL)
+    for stores in workers:
+        for name, entries in stores.items():
+            known = merged.setdefault(name, dict(entries) if name in replicated else {})
+            if name in replicated and entries != known:
+                problems.append(Problem("global: replicas differ", f"{entries} and {known}"))
+            elif name not in replicated and known.keys() & entries.keys():
+                problems.append(Problem("store: key on two workers", f"{name}: {entries}"))
+            known |= entries
+    return merged, problems
+
+
+def check_stores(ledger: Ledger, processed: Processed, stores: Stores) -> Iterator[Problem]:
+    """Check the tables without windows, and that no window, timer or join state is left."""
+    plan, unchecked = ledger.plan, dict(stores)
+    for step in (*PLAIN_TABLES, Step.SET):
+        for table, writes in table_writes(processed, step).items():
+            for problem in check_table(ledger, step, table, writes, unchecked.pop(table)):
+                yield Problem(f"store of {problem.kind}", problem.detail)
+    for table, expected in _followed_tables(plan).items():
+        if table in unchecked:
+            found = {key: value["id"] for key, value in unchecked.pop(table).items()}
+            yield from compare("store of a followed table", found.items(), expected.items())
+    for table, entries in unchecked.items():
+        if entries and table not in plan.tables_of(Step.EXPIRING):
+            yield Problem("store: expired state is left", f"{table}: {entries}")
+
+
+def _followed_tables(plan: Plan) -> dict[str, dict[str, str]]:
+    left = plan.table_join.left if plan.table_join else "left"
+    tables = {
+        table: {key: record.id for key, record in latest_records(plan, topic).items()}
+        for table, topic in {"latest": "right", "right_table": "right", "left_table": left}.items()
+    }
+    changes = [each for each in plan.records if each.topic == "right"]
+    versions = {key: version_at(changes, key, float("inf")) for key in KEYS}
+    return tables | {"versions": {key: found for key, found in versions.items() if found}}
+
+
+def check_changelogs(ledger: Ledger, app: Any, stores: Stores) -> Iterator[Problem]:
+    """Check that a restore would give the stores of the tables that `Ledger` does not follow."""
+    plan = ledger.plan
+    for source in runtime_of(app).sources():
+        name = source.name
+        if name in plan.tables_of(Step.SET):
+            found = [(row.key, row.value) for row in _changelog_rows(ledger, source)]
+            expected = [
+                (key, member) for key, members in stores[name].items() for member in members
+            ]
+            yield from compare("changelog of set", found, expected)
+        elif name in stores and name not in ledger.changelogs and name != "versions":
+            found = [str(row.value) for row in _changelog_rows(ledger, source)]
+            yield from compare("changelog", found, map(str, stores[name].values()))
+
+
+def _changelog_rows(ledger: Ledger, table: Any) -> list[StateRow]:
+    topic, numbers = f"{APP_ID}-{table.name}-changelog", tuple(range(ledger.plan.partitions))
+    source = StateSource(table.name, topic, shape_of(table), numbers)
+    rows = []
+    for number in numbers:
+        records = [each for each in ledger.topic(topic) if each.partition == number]
+        changes = [each.key for each in records], [each.value for each in records]
+        rows += rows_of(source, number, [changes], ROWS_MAX)
+    return [row for row in rows if not str(row.key).startswith(SENTINEL)]
+
+
+def check_sinks(
+    plan: Plan, processed: Processed, databases: dict[Sink, Database], directory: Path
+) -> Iterator[Problem]:
+    """Check that each sink has each row once, and that no transaction is in doubt."""
+    for sink in plan.sinks:
+        if sink in databases:
+            found = [row["tag"] for row in databases[sink].rows]
+            if prepared := databases[sink].prepared:
+                yield Problem(f"{sink} sink: transaction in doubt", str(prepared))
+        elif sink is Sink.SQLITE:
+            found = _sqlite_tags(directory / "rows.db")
+        elif sink is Sink.FILES:
+            paths = sorted((directory / "files").glob("*.jsonl"))
+            found = [json.loads(line)["tag"] for p in paths for line in p.read_text().splitlines()]
+        else:
+            continue
+        yield from compare(f"{sink} sink", found, tags_for(sink, processed))
+
+
+def _sqlite_tags(path: Path) -> list[str]:
+    with closing(sqlite3.connect(path, timeout=0)) as connection:
+        has_table = connection.execute("select 1 from sqlite_master where name = 'rows'").fetchall()
+        return [tag for (tag,) in connection.execute("select tag from rows")] if has_table else []

@@ -1,0 +1,201 @@
+"""Turns a plan into the Python source of an application.
+
+Programs are generated as source, not interpreted, because the engine inspects an agent's code to
+find its tables and topics. An interpreter would always get the engine's most conservative paths.
+The source is also what a failure prints.
+"""
+
+from __future__ import annotations
+
+import linecache
+from collections.abc import Iterator
+from pathlib import Path
+from textwrap import indent
+from typing import Any
+
+from onceflow.simulation.sinks import Database
+from simulation.workers.library import Service, failure_place
+from simulation.workers.model import (
+    AGGREGATES,
+    APP_ID,
+    HOP_S,
+    JOIN_SOURCES,
+    SESSION_GAP_S,
+    WINDOW_S,
+    Agent,
+    Plan,
+    Sink,
+    Source,
+    Step,
+    Style,
+)
+from simulation.workers.templates import (
+    AHEAD_CODE,
+    AHEAD_OPTIONS,
+    GROUP_BY_CODE,
+    HEADER,
+    LOOP_CODE,
+    SINK_CODE,
+    STEP_CODE,
+    TABLE_CODE,
+    TABLE_JOIN_CODE,
+)
+
+FILE_NAME = "<generated program>"
+FOLLOWED_TABLES = {Step.LOOKUP: "latest", Step.VERSIONED_LOOKUP: "versions"}
+ENGINE_RETRIES_MAX = 1000
+"""Retries of joins, repartitions and callbacks: too many for crashes to use up."""
+
+
+class Program:
+    """A compiled plan, and the systems around it that outlive the workers."""
+
+    def __init__(self, plan: Plan, directory: Path, databases: dict[Sink, Database]) -> None:
+        source = source_of(plan)
+        # The engine reads the source of agents that call group_by(), and so do tracebacks.
+        linecache.cache[FILE_NAME] = len(source), None, source.splitlines(keepends=True), FILE_NAME
+        self._code = compile(source, FILE_NAME, "exec", dont_inherit=True)
+        self.service = Service(plan)
+        self._globals = {"service": self.service, "directory": directory, "databases": databases}
+
+    def make_app(self, worker_id: str | None = None) -> Any:
+        """Run the source in a new namespace, as a new process would import it."""
+        namespace = {"__name__": "program", "worker_id": worker_id, **self._globals}
+        exec(self._code, namespace)
+        return namespace["app"]
+
+
+def describe(plan: Plan) -> str:
+    """Return the program, the input and the faults of a plan as text."""
+    membership = "static" if plan.has_static_membership else "dynamic"
+    lines = [source_of(plan), f"# {plan.workers} worker(s) with {membership} membership"]
+    lines.append(
+        f"# sleep_share={plan.sleep_share} callback_s={plan.callback_s} "
+        f"callback_failure_share={plan.callback_failure_share} cleanups_s={plan.cleanups_s}"
+    )
+    lines += [
+        f"# {agent.name} fails on {each.record} before {failure_place(agent, each)}: "
+        f"{each.error}, {each.times} time(s)"
+        for agent in plan.agents
+        for each in agent.failures
+    ]
+    events = (*plan.records, *plan.queries, plan.pause, plan.state_edit, *plan.faults)
+    lines += [f"# {each}" for each in sorted(filter(None, events), key=lambda each: each.at_s)]
+    return "\n".join(lines)
+
+
+def source_of(plan: Plan) -> str:
+    """Return the source of a module that defines ``app``."""
+    settings = {
+        "topic_partitions": plan.partitions,
+        "retries_max": ENGINE_RETRIES_MAX,
+        **({} if plan.idle_after_s else {"idle_after_ms": 3_600_000}),
+        **plan.settings,
+    }
+    parts = [HEADER.format(app_id=APP_ID, settings=_arguments(settings)), *_inputs(plan)]
+    parts += [SINK_CODE[sink] for sink in plan.sinks]
+    for agent in plan.agents:
+        parts += _channels(plan, agent)
+        parts += _tables(plan, agent)
+        parts.append(_agent(agent))
+    if join := plan.table_join:
+        by = "group" if join.has_foreign_key else None
+        parts.append(TABLE_JOIN_CODE.format(left=join.left, how=join.how, by=by))
+    # Agents that share a table or a channel declare it once.
+    return "\n".join(dict.fromkeys(parts)) + "\n"
+
+
+def _arguments(values: dict[str, Any]) -> str:
+    return ", ".join(f"{name}={value!r}" for name, value in values.items())
+
+
+def _inputs(plan: Plan) -> Iterator[str]:
+    idle = f", idle_after={plan.idle_after_s}" if plan.idle_after_s else ""
+    for topic in plan.topics:
+        yield f'{topic} = app.topic("{topic}", key_type=str, value_serializer="json"{idle})'
+
+
+def join_name(agent: Agent) -> str:
+    """Return the name of the stream-stream join that an agent reads."""
+    return "joined" if agent.source is Source.JOIN else f"joined_{agent.name}"
+
+
+def _channels(plan: Plan, agent: Agent) -> Iterator[str]:
+    join = plan.stream_join
+    is_join = agent.source in JOIN_SOURCES
+    if agent.source is Source.REPARTITIONED:
+        yield 'repartitioned = app.group_by(a, operator.itemgetter("group"), name="shared")'
+    if is_join and join.is_repartitioned:
+        yield 'a_by_key = app.group_by(a, operator.itemgetter("key"), name="key")'
+    if is_join:
+        name = join_name(agent)
+        left, right = (
+            "a_by_key" if join.is_repartitioned and side == "a" else side
+            for side in ("a", join.right)
+        )
+        options = {"within": join.within_s, "grace": plan.grace_s, "how": join.how}
+        options |= {"late": f"late-{name}", "name": name}
+        yield f"{name} = app.join({left}, {right}, {_arguments(options)})"
+
+
+def _tables(plan: Plan, agent: Agent) -> Iterator[str]:
+    fee = f"\n    {agent.table(Step.BALANCE)}[key] += weight('fee ' + tag)"
+    for step in sorted(set(agent.steps) & TABLE_CODE.keys()):
+        yield TABLE_CODE[step].format(
+            table=agent.table(step),
+            grace=plan.grace_s,
+            size=WINDOW_S,
+            hop=HOP_S,
+            gap=SESSION_GAP_S,
+            history=plan.history_s,
+            fee=fee if Step.BALANCE in agent.steps else "",
+        )
+
+
+def _agent(agent: Agent) -> str:
+    places = {failure_place(agent, each) for each in agent.failures}
+    steps = []
+    for step in (*agent.steps, "end"):
+        if step in places:
+            places.remove(step)
+            steps.append(f'await service.attempt(item, "{step}")')
+        if step in STEP_CODE:
+            steps.append(STEP_CODE[step].format(table=agent.table(step)))
+    each_item = f'for item in items("{agent.name}", "{agent.key_field}", values):\n'
+    updates = [f"{agent.table(step)}.update(batch)\n" for step in agent.steps if step in AGGREGATES]
+    body = "".join(updates) + each_item + indent("\n".join(steps) or "pass", " " * 4)
+    decode = "pairs_in(batch)" if agent.source in JOIN_SOURCES else "values_in(batch)"
+    loop = LOOP_CODE[agent.style].format(
+        body=indent(body, " " * (8 if agent.style is Style.TWO_TASKS else 4)),
+        size=agent.list_size,
+        decode=decode,
+    )
+    return (
+        AHEAD_CODE.get(agent.style, "").format(name=agent.name, key_field=agent.key_field)
+        + f"\n@app.agent({_channel(agent)}, {_options(agent)})\n"
+        + f"async def {agent.name}(stream):\n"
+        + indent(GROUP_BY_CODE.get(agent.source, "").format(name=agent.name) + loop, " " * 4)
+        + "\n"
+    )
+
+
+def _channel(agent: Agent) -> str:
+    if agent.source in JOIN_SOURCES:
+        return join_name(agent) + ".at_once()" * (agent.source is Source.JOIN_AT_ONCE)
+    return str(agent.source) if agent.source in (Source.B, Source.REPARTITIONED) else "a"
+
+
+def _options(agent: Agent) -> str:
+    values = {"name": agent.name, "on_error": agent.on_error, "retries_max": agent.retries_max}
+    if agent.concurrency > 1:
+        values["concurrency"] = agent.concurrency
+    if agent.has_isolated_partitions:
+        values["isolated_partitions"] = True
+    options = [_arguments(values)]
+    if agent.style in AHEAD_OPTIONS:
+        options.append(AHEAD_OPTIONS[agent.style].format(name=agent.name))
+    if agent.sinks:
+        options.append(f"sink=[{', '.join(f'{sink}_sink' for sink in agent.sinks)}]")
+    if followed := [table for step, table in FOLLOWED_TABLES.items() if step in agent.steps]:
+        options.append(f'after=[{", ".join(followed)}], wait=float("inf")')
+    return ", ".join(options)

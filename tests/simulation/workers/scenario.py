@@ -1,0 +1,204 @@
+"""Runs a plan in a simulation, and reports every difference from the oracle."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from functools import partial
+
+from onceflow.simulation.faults import inject
+from onceflow.simulation.kafka import CommittedTransaction
+from onceflow.simulation.simulation import Problem, Simulation
+from onceflow.simulation.sinks import Database
+from onceflow.simulation.worker import Exit, Worker, WorkerUnavailable
+from simulation.workers import inputs, oracle, oracle_state
+from simulation.workers.actions import Operator, QueryClient
+from simulation.workers.features import features_of
+from simulation.workers.ledger import Ledger
+from simulation.workers.model import APP_ID, Plan, Record, Sink, Source
+from simulation.workers.oracle_joins import check_joins, joined_records
+from simulation.workers.oracle_time import check_event_time
+from simulation.workers.program import Program
+
+FIRST_ASSIGNMENT_S = 20
+PROGRESS_S = 150
+"""How long after the last fault all work must be done. Expired sessions and transactions, and
+repeated processing timeouts, take most of it."""
+QUIET_S = 0.25
+"""How long no transaction must have committed before the results are compared."""
+
+
+def run_plan(plan: Plan, simulation: Simulation) -> None:
+    """Run a plan as the scenario of a simulation, to which it reports its problems."""
+    _Run(plan, simulation).run()
+
+
+class _Run:
+    def __init__(self, plan: Plan, simulation: Simulation) -> None:
+        self._plan = plan
+        self._simulation = simulation
+        self._databases = {
+            sink: Database(simulation.scheduler, sink.value, lambda row: row["is_rejected"])
+            if sink is Sink.TWO_PHASE
+            else Database(simulation.scheduler, sink.value)
+            for sink in (Sink.TWO_PHASE, Sink.OUTBOX)
+            if sink in plan.sinks
+        }
+        self._program = Program(plan, simulation.directory, self._databases)
+        self._ledger = Ledger(plan, simulation)
+        self._queries = QueryClient(simulation, self._ledger)
+        self._operator = Operator(simulation, self._ledger, self._program)
+        self._processed = oracle.processed_records(self._ledger)
+        self._start_s = 0.0
+
+    def run(self) -> None:
+        plan, simulation = self._plan, self._simulation
+        self._start()
+        edit_s = plan.state_edit.at_s if plan.state_edit else float("inf")
+        jobs = {
+            "input": partial(self._feed, [e for e in plan.records if 0 < e.at_s < edit_s]),
+            "queries": partial(self._queries.run, self._start_s),
+        }
+        if plan.pause:
+            jobs["operator"] = partial(self._operator.pause_agent, plan.pause)
+        threads = [simulation.spawn(job, name) for name, job in jobs.items()]
+        for at_s in plan.cleanups_s:
+            simulation.scheduler.call_later(at_s, simulation.kafka.clean_logs)
+        inject(simulation, plan.faults, list(self._databases.values()))
+        for thread in threads:
+            thread.join()
+        if plan.state_edit:
+            self._operator.edit_state(plan.state_edit, list(self._databases.values()))
+            for record in plan.records:
+                if record.at_s >= edit_s:
+                    inputs.append(simulation.kafka, record)
+            self._end_input()
+        self._await_results()
+        for feature in features_of(plan, self._ledger, self._program.service):
+            simulation.scheduler.count(f"program.{feature}")
+
+    def _start(self) -> None:
+        """Append the backlog and start the workers. The plan's times count from an assignment."""
+        plan, simulation = self._plan, self._simulation
+        for topic in (*plan.topics, "out", *["yielded"] * (Sink.TOPIC in plan.sinks)):
+            simulation.kafka.create_topic(topic, plan.partitions)
+        for record in plan.records:
+            if record.at_s == 0:
+                inputs.append(simulation.kafka, record)
+        simulation.kafka.on_commit.append(self._check_commit)
+        simulation.on_log.append(self._ledger.add_log)
+        simulation.is_expected_exit = self._is_expected_exit
+        for number in range(plan.workers):
+            worker_id = f"static-{number}" if plan.has_static_membership else None
+            simulation.add_worker(partial(self._program.make_app, worker_id)).start()
+        simulation.wait_until(
+            lambda: any(map(_has_partitions, simulation.workers)), FIRST_ASSIGNMENT_S
+        )
+        self._start_s = simulation.scheduler.now
+
+    def _feed(self, records: list[Record]) -> None:
+        simulation = self._simulation
+        for record in records:
+            if (delay_s := self._start_s + record.at_s - simulation.scheduler.now) > 0:
+                simulation.sleep(delay_s)
+            inputs.append(simulation.kafka, record)
+        if self._plan.state_edit is None:
+            self._end_input()
+
+    def _end_input(self) -> None:
+        if self._plan.idle_after_s is None:
+            inputs.append_sentinels(self._simulation.kafka, self._plan)
+
+    def _is_expected_exit(self, ended: Exit) -> bool:
+        stopping = [agent.name for agent in self._plan.agents if agent.on_error == "stop"]
+        message = str(ended.error)
+        return "choose another on_error" in message and any(name in message for name in stopping)
+
+    def _check_commit(self, transaction: CommittedTransaction) -> None:
+        self._operator.add_commit(transaction)
+        has_changed = self._ledger.add(transaction)
+        if not has_changed or self._simulation.problems:
+            return
+        self._queries.add_commit()
+        self._report(self._check_for_uncommitted_rows())
+        self._processed = oracle.processed_records(self._ledger)
+        self._report(oracle.check_commit(self._ledger, self._processed))
+        if database := self._databases.get(Sink.TWO_PHASE):
+            rows = [*database.rows, *(row for rows in database.prepared.values() for row in rows)]
+            durable = Counter(row["tag"] for row in rows)
+            if missing := Counter(oracle.tags_for(Sink.TWO_PHASE, self._processed)) - durable:
+                self._report([Problem("two_phase sink: commit without its rows", str(missing))])
+
+    def _check_for_uncommitted_rows(self) -> Iterator[Problem]:
+        """Check the databases against the previous commit: a row must not precede its commit."""
+        for sink, database in self._databases.items():
+            tags = (row["tag"] for row in database.rows)
+            found = Counter(tag for tag in tags if oracle.is_from(self._processed, tag))
+            if surplus := found - Counter(oracle.tags_for(sink, self._processed)):
+                yield Problem(f"{sink} sink: duplicated or uncommitted row", str(surplus))
+
+    def _await_results(self) -> None:
+        """Wait until the workers are idle and everything is right, or report what is not."""
+        simulation, ledger = self._simulation, self._ledger
+        deadline_s = simulation.scheduler.now + PROGRESS_S
+        problems: list[Problem] = []
+        wait_s = QUIET_S
+        while not simulation.problems and simulation.scheduler.now < deadline_s:
+            commits = ledger.commits
+            simulation.sleep(wait_s)
+            is_quiet = ledger.commits == commits
+            if lag := self._lag():
+                problems = [Problem("stalled", f"{lag} records wait. {self._waiting()}")]
+            elif is_quiet or self._plan.idle_after_s:
+                problems = list(self._check_results())
+                if not problems:
+                    return
+            else:
+                problems = [Problem("endless commits", self._waiting())]
+            wait_s = min(2.0, wait_s * 1.3) if is_quiet else QUIET_S
+        if not simulation.problems:
+            self._report(problems)
+
+    def _lag(self) -> int:
+        kafka = self._simulation.kafka
+        internal = [name for name in kafka.topics() if name.endswith(("-repartition", "-pairs"))]
+        return kafka.lag(APP_ID, [*self._plan.topics, *internal])
+
+    def _waiting(self) -> str:
+        """Describe what each worker waits for."""
+        states = []
+        for worker in self._simulation.workers:
+            if runtime := worker.runtime:
+                assigned = sorted(map(tuple, runtime.membership.assigned))
+                states.append(f"{worker} has {assigned} and waits for {runtime.gate.waited_for()}")
+            else:
+                states.append(f"{worker} is down")
+        return "; ".join(states)
+
+    def _check_results(self) -> Iterator[Problem]:
+        plan, ledger, simulation = self._plan, self._ledger, self._simulation
+        try:
+            found = [worker.call(oracle_state.read_stores, 5) for worker in simulation.workers]
+        except WorkerUnavailable as error:
+            yield Problem("stalled", str(error))
+            return
+        stores, problems = oracle_state.merge_stores(plan, found)
+        yield from problems
+        processed = oracle.processed_records(ledger)
+        for agent in plan.agents:
+            if agent.source is Source.JOIN_AT_ONCE:
+                processed[agent] = joined_records(ledger, agent)
+        yield from oracle.check_commit(ledger, processed)
+        yield from check_joins(ledger, processed)
+        yield from check_event_time(ledger, processed, stores)
+        yield from oracle_state.check_stores(ledger, processed, stores)
+        yield from oracle_state.check_changelogs(ledger, simulation.workers[-1].app, stores)
+        yield from oracle_state.check_sinks(plan, processed, self._databases, simulation.directory)
+
+    def _report(self, problems: Iterable[Problem]) -> None:
+        for problem in problems:
+            self._simulation.report(*problem)
+
+
+def _has_partitions(worker: Worker) -> bool:
+    return worker.runtime is not None and bool(worker.runtime.membership.assigned)
