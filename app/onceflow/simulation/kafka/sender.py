@@ -279,7 +279,7 @@ def _delivered(partition: Partition, record: Record, index: int, result: Appende
     timestamp = TIMESTAMP_CREATE_TIME, record.timestamp_ms
     if isinstance(result, int):
         error = KafkaError(result)
-        return Message(*partition, None, record.key, record.value, None, error, timestamp)
+        return Message(*partition, -1, record.key, record.value, None, error, timestamp)
     if result.append_time_ms is not None:
         timestamp = TIMESTAMP_LOG_APPEND_TIME, result.append_time_ms
     offset = result.offset + index
