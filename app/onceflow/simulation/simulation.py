@@ -7,7 +7,7 @@ import gc
 import logging
 import traceback
 from collections.abc import Callable, Coroutine, Generator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
@@ -132,9 +132,9 @@ class Simulation:
         process.on_error = lambda _: None  # raised below
 
         def main() -> T:
-            loop = VirtualLoop(process)
-            asyncio.set_event_loop(loop)
-            return loop.run_until_complete(command())
+            with closing(VirtualLoop(process)) as loop:
+                asyncio.set_event_loop(loop)
+                return loop.run_until_complete(command())
 
         thread = process.spawn(main, "event-loop")
         thread.join()

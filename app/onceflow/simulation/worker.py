@@ -20,6 +20,9 @@ T = TypeVar("T")
 RESTART_S: Final = 0.2
 """The default time between the exit of a process and the start of the next one."""
 
+_BACKOFF_S: Final = 0.1
+"""The unit of the growing delay after repeated failures, which keeps a crash loop cheap."""
+
 _NAMES: Final = "names"
 """The directory of a worker's names, which are valid only with the inode of their files."""
 
@@ -218,7 +221,9 @@ class Worker:
         for listener in self.on_exit:
             listener(ended)
         if self.restart_s is not None:
-            self._restart = self._scheduler.call_later(self.restart_s, self.start)
+            failures = sum(not each.was_requested for each in self.exits)
+            backoff_s = 0.0 if ended.was_requested else _BACKOFF_S * (failures - 1) ** 2
+            self._restart = self._scheduler.call_later(self.restart_s + backoff_s, self.start)
 
 
 async def _serve(app: Any, terminated: asyncio.Event) -> None:
