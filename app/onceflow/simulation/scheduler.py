@@ -213,6 +213,7 @@ class Scheduler:
         paths: How often each rare path was reached.
         on_count: Receives each rare path when it is reached.
         on_trace: Receives each traced event as text.
+        on_switch: Receives the process of each thread that is about to run.
     """
 
     def __init__(self, seed: int) -> None:
@@ -222,6 +223,7 @@ class Scheduler:
         self.paths = Counter[str]()
         self.on_count: list[Callable[[str], None]] = []
         self.on_trace: list[Callable[[str], None]] = []
+        self.on_switch: list[Callable[[Process], None]] = []
         self._outside = Process(self, "world")
         self.current = self._outside
         self.running: Thread
@@ -400,6 +402,8 @@ class Scheduler:
             if timer.thread is not None:
                 self.running = timer.thread
                 timer.thread.wakeup = None
+                for listener in self.on_switch:
+                    listener(process)
                 return timer.thread
             self._call(timer)
         self.abort(SimulationError("Deadlock: all threads are blocked, and no timer is pending."))
