@@ -36,7 +36,7 @@ SEEDS ?=
 export PATH := $(PATH):$(HOME)/.cache/onceflow/programs/bin
 PREREQUISITES = PYTHONPATH=tests $(BIN)/python -m harness.prerequisites
 
-.PHONY: help setup develop programs maven check test long run faults sim nexmark bench \
+.PHONY: help setup develop programs maven lint check test-fast test long run faults sim nexmark bench \
 	bench-consensus docs reference clean
 
 help: ## show this help
@@ -91,13 +91,18 @@ $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps \
 	--no-build-isolation --editable .
 endef
 
-check: $(DEVELOPING) ## check formatting, lint rules, import layers and types
+lint: $(DEVELOPING) ## check formatting, lint rules and import layers
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports
+
+check: lint ## like lint, plus the type checker
 	$(BIN)/basedpyright
 
-test: programs $(DEVELOPING) ## run the checks and the regular test suite; the last line is a summary
+test-fast: $(DEVELOPING) ## run lint and the core tests in under two minutes, without servers; ARGS=DIRECTORY adds tests
+	$(BIN)/python tests/side_by_side.py --checks --fast $(ARGS)
+
+test: programs $(DEVELOPING) ## run the checks and the regular test suite; lists the slowest tests, then the totals
 	$(BIN)/python tests/side_by_side.py --checks $(ARGS)
 
 # What passed on the same files is not run again, so that a run that was ended goes on.

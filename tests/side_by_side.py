@@ -1,24 +1,28 @@
-"""Runs the tests as pytest processes at once, and the checks of the code beside them.
+"""Runs the tests in parallel pytest processes, and the static checks next to them.
 
-``make test`` runs what guards every change, ``make long`` everything else. The last line counts all
-tests; the exit code is 0 only if none failed and some ran.
+``make test`` runs the regular suite, ``make test-fast`` a part of it that needs no servers, and
+``make long`` all other tests. The output ends with the slowest tests, the CPU time and, on the last
+line, the totals. The exit code is 0 only if some tests ran and none failed.
 """
 
 from __future__ import annotations
 
 import argparse
+import ctypes
 import os
 import re
+import resource
 import shutil
 import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from harness.tiers import REAL, Tier
+from harness.tiers import QUICK, REAL, Tier
 
 MEMORY_DISK = Path("/dev/shm")
 ROOM_BYTES = 4 << 30
@@ -27,15 +31,36 @@ ROOM_BYTES = 4 << 30
 SEED = "1"
 """Of every run of ``make test``, so that it fails again where it failed; long runs draw theirs."""
 
-BROKERS = "-XX:TieredStopAtLevel=1"
-"""A broker that lives for minutes spends most of its processor time on compiling itself well."""
+BROKERS = "-XX:TieredStopAtLevel=1 -XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote"
+"""JVM options. A server that runs for minutes spends much of its CPU time on optimizing its code
+and on verifying its classes, whose checksums are pinned anyway."""
+
+FAST = (
+    "tests/codebase",
+    "tests/unit/app/decisions",
+    "tests/unit/app/engine/commit",
+    "tests/unit/app/engine/delivery",
+    "tests/unit/app/engine/tables",
+    "tests/unit/app/kafka",
+    "tests/unit/app/state",
+)
+"""The directories of ``make test-fast``: the rules of the code base, and the core of exactly-once
+processing. It leaves out their tests that need a server or are marked long."""
 
 NICE = ["nice", "-n", "4"]
-CHECKS = [*NICE, "make", "--no-print-directory", "check"]
+MAKE = [*NICE, "make", "--no-print-directory"]
+
+PR_SET_CHILD_SUBREAPER = 36
+"""From Linux's <sys/prctl.h>."""
+
+ORPHANS_S = 3
+"""How long to wait for the processes that exit after pytest, so that their CPU time is counted."""
 
 COUNTED = ("passed", "failed", "skipped", "error", "errors")
 FAILURE_LINE = re.compile(r"^(FAILED|ERROR) \S+::")
 CLOSING_LINE = re.compile(r"^=* ?(?=\d+ \w+)[^=]* in \d[\d.]*s\b.*$")
+DURATIONS_HEADING = re.compile(r"^=+ slowest (\d+ )?durations =+$")
+DURATION_LINE = re.compile(r"^(?P<seconds>\d+\.\d+)s (?P<phase>setup|call|teardown) +(?P<test>.+)$")
 NO_TESTS = 5
 """Pytest's exit code where a selection met no test."""
 
@@ -58,6 +83,15 @@ def counted(line: str) -> Counter[str]:
     return Counter({word: int(number) for number, word in found if word in COUNTED})
 
 
+def parse_duration(line: str) -> tuple[float, str] | None:
+    """Parse a line of pytest's ``--durations`` report into seconds and the test's name."""
+    found = DURATION_LINE.match(line)
+    if found is None:
+        return None
+    phase = "" if found["phase"] == "call" else f" ({found['phase']})"
+    return float(found["seconds"]), found["test"] + phase
+
+
 def pytest_command(tier: Tier, arguments: list[str]) -> list[str]:
     """What runs the tests of a tier."""
     # Real servers wait for each other most of the time, and take longest: they go on first when
@@ -73,7 +107,8 @@ class Run:
         self.name = name
         self.counts: Counter[str] = Counter()
         self.failures: list[str] = []
-        self._process = subprocess.Popen(
+        self.durations: list[tuple[float, str]] = []
+        self.process = subprocess.Popen(
             command,
             env={"JAVA_TOOL_OPTIONS": BROKERS, **os.environ, "TMPDIR": str(scratch_folder)},
             stdin=subprocess.DEVNULL,
@@ -86,23 +121,59 @@ class Run:
         self._reader.start()
 
     def _print(self) -> None:
-        assert self._process.stdout is not None
-        for line in self._process.stdout:
-            print(f"{self.name:>6} | {line}", end="", flush=True)
+        assert self.process.stdout is not None
+        for line in self.process.stdout:
+            if duration := parse_duration(line):
+                self.durations.append(duration)
+            elif not DURATIONS_HEADING.match(line):
+                print(f"{self.name:>6} | {line}", end="", flush=True)
             if CLOSING_LINE.match(line):
                 self.counts = counted(line)
             if FAILURE_LINE.match(line):
                 self.failures.append(line.strip())
 
     def wait(self) -> int:
-        """Wait for the end; returns the exit code."""
-        while True:
-            try:
-                code = self._process.wait()
-                self._reader.join()
-            except KeyboardInterrupt:  # pytest got the signal as well, and tells what it has
-                continue
-            return code
+        """Wait until the process has exited and its output is printed; returns the exit code."""
+        self._reader.join()
+        return self.process.wait()
+
+
+def adopt_orphans() -> None:
+    """Become the parent of orphaned descendants, on Linux.
+
+    The CPU time of a process is added to the parent that reaps it. Workers and servers that outlive
+    their parents would otherwise be missing from the total.
+    """
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def wait_for_all(runs: list[Run]) -> list[int]:
+    """Reap children, adopted ones included, until all runs have ended; returns their exit codes."""
+    running = {run.process.pid: run.process for run in runs}
+    while running:
+        with suppress(KeyboardInterrupt):  # pytest got the signal too, and prints its summary
+            pid, status = os.wait()
+            if pid in running:
+                running.pop(pid).returncode = os.waitstatus_to_exitcode(status)
+    deadline = time.monotonic() + ORPHANS_S
+    with suppress(ChildProcessError):
+        while time.monotonic() < deadline:
+            pid, _ = os.waitpid(-1, os.WNOHANG)
+            if not pid:
+                time.sleep(0.05)
+    return [run.wait() for run in runs]
+
+
+def cost_report(durations: list[tuple[float, str]], slowest: int, elapsed_s: float) -> list[str]:
+    """Format the slowest tests, and the CPU time of all reaped descendants."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    ranking = sorted(durations, reverse=True)[:slowest]
+    return [
+        *(["Slowest tests (elapsed time):"] if ranking else []),
+        *(f"{seconds:7.1f} s  {test}" for seconds, test in ranking),
+        f"CPU time: {(usage.ru_utime + usage.ru_stime) / 60:.1f} min; elapsed: {elapsed_s:.0f} s",
+    ]
 
 
 def verdict(codes: list[int], counts: Counter[str]) -> int:
@@ -113,23 +184,33 @@ def verdict(codes: list[int], counts: Counter[str]) -> int:
 
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--long", action="store_true", help="the tests that make test leaves out")
+    suite = parser.add_mutually_exclusive_group()
+    suite.add_argument("--long", action="store_true", help="the tests that make test leaves out")
+    suite.add_argument("--fast", action="store_true", help="the tests of make test-fast")
     parser.add_argument("--checks", action="store_true", help="run make check beside the tests")
+    parser.add_argument("--slowest", type=int, default=15, help="how many slow tests to list")
     options, for_pytest = parser.parse_known_args(arguments)
     if options.long:
-        for_pytest = ["--long", *for_pytest]
+        # Nearly all long tests have servers of their own: more processes would only wait.
+        tiers, selection = REAL, ["--long"]
+    elif options.fast:
+        tiers, selection = QUICK, [f"--randomly-seed={SEED}", *FAST]
     else:
-        for_pytest = [f"--randomly-seed={SEED}", *for_pytest]
+        tiers, selection = Tier, [f"--randomly-seed={SEED}"]
+    for_pytest = [*selection, f"--durations={options.slowest}", "--durations-min=0", *for_pytest]
+    started = time.monotonic()
+    adopt_orphans()
     with scratch() as folder:
-        # Of a long run nearly all tests have servers of their own: more would only wait.
-        tiers = REAL if options.long else Tier
         runs = [Run(tier, pytest_command(tier, for_pytest), folder) for tier in tiers]
+        target = "lint" if options.fast else "check"
         if options.checks:
-            runs.append(Run("check", CHECKS, folder))
-        codes = [run.wait() for run in runs]
+            runs.append(Run(target, [*MAKE, target], folder))
+        codes = wait_for_all(runs)
+    durations = [duration for run in runs for duration in run.durations]
+    print(*cost_report(durations, options.slowest, time.monotonic() - started), sep="\n")
     if options.checks and codes[-1]:
         runs[-1].counts["failed"] = 1
-        runs[-1].failures.append("FAILED make check")
+        runs[-1].failures.append(f"FAILED make {target}")
     counts = sum((run.counts for run in runs), Counter())
     failed = counts["failed"] + counts["error"] + counts["errors"]
     code = verdict(codes, counts)
