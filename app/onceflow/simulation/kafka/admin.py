@@ -81,16 +81,14 @@ class AdminClient:
         """Serve callbacks; return how many events there were."""
         return self._client.poll(timeout)
 
-    def create_topics(
-        self, new_topics: Iterable[Any], *, validate_only: bool = False, **options: Any
-    ) -> Futures[str]:
+    def create_topics(self, new_topics: Iterable[Any], **options: Any) -> Futures[str]:
         """Create topics."""
         wanted = {each.topic: each for each in new_topics}
 
         def create(name: str) -> None:
             new = wanted[name]
             _validate_new_topic(self._broker, new)
-            if not validate_only:
+            if not options.get("validate_only"):
                 config = {key: str(value) for key, value in dict(new.config or {}).items()}
                 self._broker.create_topic(name, max(new.num_partitions, 1), config)
 

@@ -146,7 +146,7 @@ class Broker:
         if group is not None and group.state is ConsumerGroupState.COMPLETING_REBALANCING:
             raise BrokerError(KafkaError.REBALANCE_IN_PROGRESS)
         self._require_partitions(offsets)
-        self.offsets[metadata.group_id].commit(offsets)
+        self.offsets[metadata.group_id].commit_offsets(offsets)
 
     def commit_offsets_in_transaction(
         self,

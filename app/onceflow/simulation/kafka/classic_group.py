@@ -179,15 +179,6 @@ class ClassicGroup(Group[_ClassicMember]):
         self._add(member)
         return member, former is not None and self._state is ConsumerGroupState.STABLE
 
-    def _member(self, member_id: str, instance_id: str | None) -> _ClassicMember:
-        holder = self._static_member(instance_id)
-        if holder is not None and holder.member_id != member_id:
-            self._scheduler.count("kafka.instance_fenced")
-            raise BrokerError(KafkaError.FENCED_INSTANCE_ID)
-        if member_id not in self.members:
-            raise BrokerError(KafkaError.UNKNOWN_MEMBER_ID)
-        return self.members[member_id]
-
     def _current_member(self, metadata: GroupMetadata) -> _ClassicMember:
         member = self._member(metadata.member_id, metadata.instance_id)
         if metadata.generation != self.generation:

@@ -72,8 +72,8 @@ class Client:
         self.process = self.scheduler.current
         self.client_id = str(settings.get("client.id", "rdkafka"))
         self.name = f"{self.client_id}#{number}"
-        self.data = Connection(broker.network, self.process, BROKER_NAME, self)
-        self.coordinator = Connection(broker.network, self.process, "Coordinator", self)
+        self.data = Connection(broker.network, self.process, BROKER_NAME, self._on_failure)
+        self.coordinator = Connection(broker.network, self.process, "Coordinator", self._on_failure)
         self.events: deque[Callable[[], object]] = deque()
         self.is_closed = False
         self._waiters: list[tuple[Callable[[], object], Event]] = []
@@ -176,19 +176,16 @@ class Client:
         if interval_s > 0 and "stats_cb" in self.settings:
             self.process.call_later(interval_s, emit)
 
-    def on_disconnect(self, connection: Connection) -> None:
-        """Report a broken connection. That of a coordinator appears only in the log."""
-        self.log(logging.INFO, "FAIL", f"{connection.name}: Disconnected: connection reset by peer")
-        if connection is self.data:
-            self._report(KafkaError._ALL_BROKERS_DOWN, "1/1 brokers are down")
-
-    def on_connect_failure(self, connection: Connection) -> None:
-        """Report a failed attempt to connect. Repetitions are not logged."""
-        if connection.failed_attempts == 1:
+    def _on_failure(self, connection: Connection) -> None:
+        """Report a failed connection. The disconnect of a coordinator appears only in the log."""
+        if connection.failed_attempts == 0:
+            self.log(logging.INFO, "FAIL", f"{connection.name}: Disconnected: reset by peer")
+        elif connection.failed_attempts == 1:
             text = f"{connection.name}: Connect to {HOST}:{PORT} failed: Connection refused"
             self.log(logging.ERROR, "FAIL", text)
             self._report(KafkaError._TRANSPORT, text)
-        self._report(KafkaError._ALL_BROKERS_DOWN, "1/1 brokers are down")
+        if connection.failed_attempts or connection is self.data:
+            self._report(KafkaError._ALL_BROKERS_DOWN, "1/1 brokers are down")
 
     def _report(self, code: int, text: str) -> None:
         if "error_cb" in self.settings:
@@ -208,6 +205,6 @@ def _metadata(broker: Broker, topic: str | None) -> ClusterMetadata:
             described.error = KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART)
         for number in range(broker.partition_count(name)):
             partition = described.partitions[number] = PartitionMetadata()
-            partition.id, partition.leader = number, BROKER_ID
+            vars(partition).update(id=number, leader=BROKER_ID)
             partition.replicas, partition.isrs = [BROKER_ID], [BROKER_ID]
     return cluster

@@ -7,10 +7,10 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Generic, NamedTuple, Self, TypeVar
 
-from confluent_kafka import ConsumerGroupState
+from confluent_kafka import ConsumerGroupState, KafkaError
 
 from onceflow.ids import Partition
-from onceflow.simulation.kafka.network import Network
+from onceflow.simulation.kafka.network import BrokerError, Network
 
 _METADATA_MAGIC = b"CGMDv2:"
 
@@ -108,6 +108,15 @@ class Group(ABC, Generic[M]):
             return None
         members = self.members.values()
         return next((m for m in members if m.subscription.instance_id == instance_id), None)
+
+    def _member(self, member_id: str, instance_id: str | None) -> M:
+        holder = self._static_member(instance_id)
+        if holder is not None and holder.member_id != member_id:
+            self._scheduler.count("kafka.instance_fenced")
+            raise BrokerError(KafkaError.FENCED_INSTANCE_ID)
+        if member_id not in self.members:
+            raise BrokerError(KafkaError.UNKNOWN_MEMBER_ID)
+        return self.members[member_id]
 
     def _add(self, member: M) -> None:
         self.members[member.member_id] = member

@@ -131,15 +131,6 @@ class IncrementalGroup(Group[_IncrementalMember]):
         self._add(member)
         return member
 
-    def _member(self, member_id: str, instance_id: str | None) -> _IncrementalMember:
-        holder = self._static_member(instance_id)
-        if holder is not None and holder.member_id != member_id:
-            self._scheduler.count("kafka.instance_fenced")
-            raise BrokerError(KafkaError.FENCED_INSTANCE_ID)
-        if member_id not in self.members:
-            raise BrokerError(KafkaError.UNKNOWN_MEMBER_ID)
-        return self.members[member_id]
-
     def _is_reconciled(self, member: _IncrementalMember) -> bool:
         return member.member_epoch == self.generation and len(member.assigned) == len(member.target)
 

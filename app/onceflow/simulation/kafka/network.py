@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from confluent_kafka import KafkaError
 
@@ -155,18 +155,10 @@ class Reply(Generic[T]):
         self.connection.respond(self, self.request.on_error, code)
 
 
-class ConnectionObserver(Protocol):
-    """The client that owns a connection."""
-
-    def on_disconnect(self, connection: Connection) -> None:
-        """Report that an established connection broke."""
-
-    def on_connect_failure(self, connection: Connection) -> None:
-        """Report that an attempt to connect failed."""
-
-
 class Connection:
     """One connection of a client. It is opened by the first request.
+
+    ``on_failure`` is called when it has broken, and after each failed attempt to connect.
 
     Attributes:
         is_up: whether the client takes the connection for established.
@@ -174,7 +166,11 @@ class Connection:
     """
 
     def __init__(
-        self, network: Network, process: Process, name: str, observer: ConnectionObserver
+        self,
+        network: Network,
+        process: Process,
+        name: str,
+        on_failure: Callable[[Connection], None],
     ) -> None:
         self.process = process
         self.name = name
@@ -182,7 +178,7 @@ class Connection:
         self.failed_attempts = 0
         self._network = network
         self._scheduler = network.scheduler
-        self._observer = observer
+        self._on_failure = on_failure
         self._unanswered: dict[Request[Any], None] = {}
         # Grows whenever the connection breaks, which invalidates all messages under way.
         self._socket = 0
@@ -279,7 +275,7 @@ class Connection:
         if self._is_closed:
             return
         self.is_up, self._is_connecting = False, True
-        self._observer.on_disconnect(self)
+        self._on_failure(self)
         for request in [each for each in self._unanswered if not each.is_retriable]:
             del self._unanswered[request]
             request.on_error(KafkaError._TRANSPORT)
@@ -294,7 +290,7 @@ class Connection:
             return
         if not self._network.is_reachable(self.process):
             self.failed_attempts += 1
-            self._observer.on_connect_failure(self)
+            self._on_failure(self)
             self._reconnect_later()
             return
         self.is_up, self._is_connecting, self.failed_attempts = True, False, 0

@@ -45,7 +45,7 @@ class GroupOffsets:
         """Return the offsets of all decided commits."""
         return {partition: write.committed for partition, write in self._decided.items()}
 
-    def commit(self, offsets: Mapping[Partition, Committed]) -> None:
+    def commit_offsets(self, offsets: Mapping[Partition, Committed]) -> None:
         """Commit offsets outside a transaction."""
         writes = self._writes(offsets)
         _merge(self._visible, writes)

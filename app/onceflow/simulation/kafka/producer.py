@@ -102,13 +102,13 @@ class _TransactionManager:
     ) -> None:
         """Add a group to the transaction, and then its offsets."""
         broker, producer = self._client.broker, self._producer
-        commit = partial(
+        add_offsets = partial(
             broker.commit_offsets_in_transaction, self._id, producer, metadata, offsets
         )
 
         def on_added(_: None) -> None:
             self._is_known_to_broker = True
-            self._request("TxnOffsetCommit", commit, on_done)
+            self._request("TxnOffsetCommit", add_offsets, on_done)
 
         group = broker.offsets[metadata.group_id]
         add = partial(self._coordinator.add, self._id, producer, [group])
