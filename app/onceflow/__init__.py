@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from onceflow.engine.adapter.app import App
     from onceflow.engine.adapter.stream import Stream
     from onceflow.engine.tables.aggregate import Output, Sessions, WindowedAggregate, Windows
+    from onceflow.operate.simulation.checker import simulate
 
     __version__: str
 
@@ -55,6 +56,7 @@ __all__ = [
     "Stream",
     "WindowedAggregate",
     "Windows",
+    "simulate",
 ]
 
 _HOMES = {
@@ -65,6 +67,7 @@ _HOMES = {
     "Stream": "onceflow.engine.adapter.stream",
     "WindowedAggregate": "onceflow.engine.tables.aggregate",
     "Windows": "onceflow.engine.tables.aggregate",
+    "simulate": "onceflow.operate.simulation.checker",
 }
 
 

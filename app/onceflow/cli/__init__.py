@@ -37,6 +37,9 @@ NOUNS: dict[str, _Noun] = {
     "try": _Noun(
         "onceflow.cli.trying", "Run an application on records from a file, without Kafka."
     ),
+    "simulate": _Noun(
+        "onceflow.cli.simulate", "Find mistakes in an application with simulated crashes."
+    ),
     "worker": _Noun("onceflow.cli.worker", "Run workers of an application."),
     "dev": _Noun("onceflow.cli.dev", "Start a local Kafka broker and run workers against it."),
     "demo": _Noun("onceflow.cli.demo", "Kill workers under load, then verify every result."),

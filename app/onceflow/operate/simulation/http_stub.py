@@ -1,0 +1,184 @@
+"""Answers the HTTP requests of a simulated application, without a network.
+
+aiohttp, urllib and urllib3 (which requests uses) get connections that end in this process, so their
+own code still builds the requests and parses the responses. httpx gets a replaced transport.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import http.client
+import io
+import json
+from collections.abc import Callable, Mapping
+from contextvars import copy_context
+from functools import partial
+from importlib import import_module
+from types import ModuleType
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+from msgspec import UNSET
+
+from onceflow.operate.simulation.protocol import StubResponse
+
+
+class HttpRequest(NamedTuple):
+    """A request of the application. The names of its headers are in lower case."""
+
+    method: str
+    url: str
+    headers: Mapping[str, str]
+    body: bytes
+
+
+Responder = Callable[[HttpRequest], StubResponse]
+
+
+class HttpStub:
+    """Connects the HTTP libraries to a function that answers their requests.
+
+    Args:
+        connect: Called on the stack of the code that makes a request. Returns its responder.
+    """
+
+    def __init__(self, connect: Callable[[], Responder]) -> None:
+        self._connect = connect
+
+    def patches(self) -> dict[str, Callable[[ModuleType], None]]:
+        """Return the function that patches each supported module, by the name of the module."""
+        return {
+            "aiohttp.connector": self._patch_aiohttp,
+            "http.client": self._patch_connections,
+            "urllib3.connection": self._patch_connections,
+            "httpx": self._patch_httpx,
+            "httpx2": self._patch_httpx,
+        }
+
+    def _patch_aiohttp(self, module: Any) -> None:
+        async def create_connection(_: object, request: Any, *_args: object) -> object:
+            loop = asyncio.get_running_loop()
+            protocol = import_module("aiohttp.client_proto").ResponseHandler(loop)
+            exchange = _Exchange(str(request.url.origin()), self._connect())
+            protocol.connection_made(_Transport(exchange, protocol))
+            return protocol
+
+        module.TCPConnector._create_connection = create_connection  # noqa: SLF001 - the hook for subclasses
+
+    def _patch_connections(self, module: Any) -> None:
+        def connect(scheme: str, connection: Any) -> None:
+            port = "" if connection.port == connection.default_port else f":{connection.port}"
+            exchange = _Exchange(f"{scheme}://{connection.host}{port}", self._connect())
+            connection.sock, connection.is_verified = _Socket(exchange), True
+
+        module.HTTPConnection.connect = lambda connection: connect("http", connection)
+        module.HTTPSConnection.connect = lambda connection: connect("https", connection)
+
+    def _patch_httpx(self, module: Any) -> None:
+        def respond(request: Any, body: bytes) -> object:
+            sent = HttpRequest(request.method, str(request.url), dict(request.headers), body)
+            response = self._connect()(sent)
+            headers, content = _content_of(response)
+            stream = module.ByteStream(content)
+            return module.Response(response.status, headers=headers, stream=stream)
+
+        async def respond_async(_: object, request: Any) -> object:
+            await asyncio.sleep(0)
+            return respond(request, await request.aread())
+
+        module.HTTPTransport.handle_request = lambda _, request: respond(request, request.read())
+        module.AsyncHTTPTransport.handle_async_request = respond_async
+
+
+class _Exchange:
+    """The server's side of a connection that carries one HTTP/1.1 request."""
+
+    def __init__(self, origin: str, respond: Responder) -> None:
+        self._origin = origin
+        self._respond = respond
+        self._received = b""
+
+    def receive(self, data: bytes) -> bytes | None:
+        """Add bytes of the request; return the response if the request is now complete."""
+        self._received += data
+        head, separator, body = self._received.partition(b"\r\n\r\n")
+        if not separator:
+            return None
+        first, _, fields = head.partition(b"\r\n")
+        parsed = http.client.parse_headers(io.BytesIO(fields))
+        headers = {name.lower(): value for name, value in parsed.items()}
+        is_chunked = headers.get("transfer-encoding") == "chunked"
+        if is_chunked and not body.endswith(b"0\r\n\r\n"):
+            return None
+        if len(body) < int(headers.get("content-length", 0)):
+            return None
+        method, target, _ = first.decode("latin-1").split(" ", 2)
+        url = target if urlsplit(target).scheme else self._origin + target
+        self._received = b""
+        response = self._respond(HttpRequest(method, url, headers, body))
+        fields, content = _content_of(response)
+        fields |= {"Content-Length": str(len(content)), "Connection": "close"}
+        lines = [f"HTTP/1.1 {response.status} Simulated", *(f"{n}: {v}" for n, v in fields.items())]
+        return "\r\n".join([*lines, "", ""]).encode() + (b"" if method == "HEAD" else content)
+
+
+class _Socket:
+    """The part of a socket that `http.client` and urllib3 use."""
+
+    def __init__(self, exchange: _Exchange) -> None:
+        self._exchange = exchange
+        self._response = b""
+
+    def sendall(self, data: bytes) -> None:
+        self._response += self._exchange.receive(bytes(data)) or b""
+
+    def makefile(self, *_: object) -> io.BytesIO:
+        return io.BytesIO(self._response)
+
+    def settimeout(self, _: object) -> None:
+        """Do nothing, because the response is immediate."""
+
+    def close(self) -> None:
+        """Do nothing, because there is nothing to release."""
+
+
+class _Transport(asyncio.Transport):
+    """The transport of an aiohttp connection."""
+
+    def __init__(self, exchange: _Exchange, protocol: asyncio.Protocol) -> None:
+        super().__init__()
+        self._exchange = exchange
+        self._protocol = protocol
+        self._is_closing = False
+        self._call_soon = partial(asyncio.get_running_loop().call_soon, context=copy_context())
+
+    def write(self, data: Any) -> None:
+        response = self._exchange.receive(bytes(data))
+        if response is not None:
+            self._call_soon(self._protocol.data_received, response)
+
+    def is_closing(self) -> bool:
+        return self._is_closing
+
+    def close(self) -> None:
+        if not self._is_closing:
+            self._is_closing = True
+            self._call_soon(self._protocol.connection_lost, None)
+
+    def abort(self) -> None:
+        self.close()
+
+    def pause_reading(self) -> None:
+        """Do nothing, because the response arrives in one piece."""
+
+    def resume_reading(self) -> None:
+        """Do nothing, because reading is never paused."""
+
+
+def _content_of(response: StubResponse) -> tuple[dict[str, str], bytes]:
+    """Return the headers and the body of a response. The default body is an empty JSON object."""
+    if response.text is not None:
+        kind, text = "text/plain; charset=utf-8", response.text
+    else:
+        kind, text = "application/json", json.dumps({} if response.json is UNSET else response.json)
+    return {"Content-Type": kind, **response.headers}, text.encode()

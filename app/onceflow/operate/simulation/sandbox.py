@@ -1,0 +1,148 @@
+"""Keeps a simulated application away from real databases, services and programs.
+
+An audit hook refuses the operations of Python code, and knows the line that tried. C libraries such
+as libpq and librdkafka bypass audit hooks, so on Linux a seccomp filter blocks the system calls as
+well. Both are permanent. They protect against accidents; they
+are not a security boundary against hostile code.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import platform
+import socket
+import struct
+import sys
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+_BLOCKED_ERRNO: Final = 64
+"""ENONET on Linux. Nothing else returns it, so its text identifies a blocked system call."""
+
+BLOCKED_TEXT: Final = os.strerror(_BLOCKED_ERRNO)
+
+START_THREAD: Final = "start a thread"
+
+_NETWORK_EVENTS: Final = {
+    "socket.bind": 1,
+    "socket.connect": 1,
+    "socket.getaddrinfo": 0,
+    "socket.gethostbyaddr": 0,
+    "socket.gethostbyname": 0,
+    "socket.getnameinfo": 0,
+    "socket.sendmsg": 1,
+    "socket.sendto": 1,
+}
+"""The audit events of the network, each with the index of the argument that has the address."""
+
+_PROGRAM_EVENTS: Final = ("os.exec", "os.posix_spawn", "os.spawn", "os.system", "subprocess.Popen")
+_THREAD_EVENTS: Final = ("_thread.start_new_thread", "_thread.start_joinable_thread")
+_EVENTS: Final = frozenset(
+    {*_NETWORK_EVENTS, *_PROGRAM_EVENTS, *_THREAD_EVENTS}
+    | {"socket.__new__", "sqlite3.connect", "os.fork", "os.forkpty"}
+)
+
+
+class Sandbox:
+    """The sandbox of this process. Creating it installs it, which must precede any new thread.
+
+    Attributes:
+        has_kernel_filter: Whether system calls are blocked as well.
+        on_attempt: Receives each operation in words, before it is refused. A new thread is refused
+            only if this function raises, because the simulation itself starts threads.
+    """
+
+    def __init__(self) -> None:
+        self.on_attempt: Callable[[str], None] | None = None
+        self.has_kernel_filter = _install_seccomp_filter()
+        sys.addaudithook(self._audit)
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event not in _EVENTS or (operation := _operation(event, arguments)) is None:
+            return
+        if self.on_attempt is not None:
+            self.on_attempt(operation)
+        if event not in _THREAD_EVENTS:
+            raise PermissionError(errno.EPERM, f"A simulated application may not {operation}")
+
+
+def _operation(event: str, arguments: tuple[Any, ...]) -> str | None:
+    """Describe the operation of an audit event, or return None if it stays within the process."""
+    if event in _NETWORK_EVENTS:
+        return f"use the network address {arguments[_NETWORK_EVENTS[event]]!r}"
+    if event in _PROGRAM_EVENTS:
+        return f"run the program {arguments[0]!r}"
+    if event == "socket.__new__":  # asyncio needs a pair of Unix sockets
+        return None if arguments[1] in (socket.AF_UNIX, -1) else "open a network socket"
+    if event == "sqlite3.connect":
+        is_in_memory = str(arguments[0]) in ("", ":memory:")
+        return None if is_in_memory else f"open the SQLite database {str(arguments[0])!r}"
+    return START_THREAD if event in _THREAD_EVENTS else "fork a process"
+
+
+class _Architecture(NamedTuple):
+    """The id of a processor architecture in seccomp, and the numbers of its system calls."""
+
+    audit_id: int
+    socket: int
+    blocked: tuple[int, ...]
+    """connect, execve, execveat and io_uring_setup."""
+
+
+_ARCHITECTURES: Final = {
+    "x86_64": _Architecture(0xC000003E, 41, (42, 59, 322, 425)),
+    "aarch64": _Architecture(0xC00000B7, 198, (203, 221, 281, 425)),
+}
+
+# Classic BPF, and the fields of `struct seccomp_data`; see seccomp(2).
+_LOAD, _AND, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x54, 0x15, 0x06
+_NUMBER, _AUDIT_ID, _FIRST_ARGUMENT, _SECOND_ARGUMENT = 0, 4, 16, 24
+_ALLOW, _SIGSYS, _FAIL = 0x7FFF0000, 0x00030000, 0x00050000 | _BLOCKED_ERRNO
+_SOCKET_TYPE_MASK: Final = 0xF
+_PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _SECCOMP_MODE_FILTER = 22, 38, 2
+
+
+def _seccomp_program(architecture: _Architecture) -> list[tuple[int, int, int, int]]:
+    """Return the instructions of the filter.
+
+    Opening a TCP socket raises SIGSYS, which ends the process with a traceback. The other calls
+    merely fail, because the C library tries them for harmless purposes, such as looking up a user.
+    """
+
+    def return_if(value: int, action: int) -> list[tuple[int, int, int, int]]:
+        return [(_JUMP_IF_EQUAL, 0, 1, value), (_RETURN, 0, 0, action)]
+
+    def return_unless(value: int, action: int) -> list[tuple[int, int, int, int]]:
+        return [(_JUMP_IF_EQUAL, 1, 0, value), (_RETURN, 0, 0, action)]
+
+    return [
+        (_LOAD, 0, 0, _AUDIT_ID),
+        *return_unless(architecture.audit_id, _FAIL),
+        (_LOAD, 0, 0, _NUMBER),
+        *(each for number in architecture.blocked for each in return_if(number, _FAIL)),
+        *return_unless(architecture.socket, _ALLOW),
+        (_LOAD, 0, 0, _SECOND_ARGUMENT),
+        (_AND, 0, 0, _SOCKET_TYPE_MASK),
+        *return_unless(socket.SOCK_STREAM, _FAIL),
+        (_LOAD, 0, 0, _FIRST_ARGUMENT),
+        *return_if(socket.AF_UNIX, _ALLOW),
+        (_RETURN, 0, 0, _SIGSYS),
+    ]
+
+
+def _install_seccomp_filter() -> bool:
+    """Install the filter, and return whether this system supports it."""
+    architecture = _ARCHITECTURES.get(platform.machine())
+    if sys.platform != "linux" or architecture is None or ctypes.sizeof(ctypes.c_void_p) != 8:  # noqa: PLR2004 - 64 bits
+        return False
+    program = _seccomp_program(architecture)
+    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *each) for each in program))
+    header = ctypes.create_string_buffer(struct.pack("HP", len(program), ctypes.addressof(code)))
+    prctl = ctypes.CDLL(None).prctl
+    prctl.argtypes = [ctypes.c_int, *[ctypes.c_ulong] * 4]
+    return (
+        prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
+        and prctl(_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, ctypes.addressof(header), 0, 0) == 0
+    )

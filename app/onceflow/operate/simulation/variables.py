@@ -1,0 +1,244 @@
+"""Finds the variables of a running application, and resets them as a restart would.
+
+A variable is a global of one of the application's modules, an attribute of one of its classes, a
+closure variable or default argument of one of its functions, or a local variable of an agent. Its
+value includes the containers and the instances of the application's classes that it refers to.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import itertools
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from random import Random
+from types import CellType, FrameType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any, Final, NamedTuple, cast
+
+from onceflow.operate.simulation.origins import Origins, UserCode, line_of
+from onceflow.operate.simulation.protocol import Origin
+
+_MISSING: Final = object()
+_SCALARS: Final = (bool, int, float, str, bytes)
+
+
+class _Binding(NamedTuple):
+    """Reads and assigns one variable."""
+
+    name: str
+    get: Callable[[], Any]
+    set: Callable[[Any], None]
+
+
+class Variable:
+    """A variable, with the value that it had when this object was created."""
+
+    def __init__(self, binding: _Binding, code: UserCode) -> None:
+        self.name, self._get, self._set = binding
+        self._value = self._get()
+        self._counter = repr(self._value) if type(self._value) is itertools.count else None
+        self._saved = [(each, _contents(each)) for each in _containers(self._value, code)]
+
+    def has_changed(self) -> bool:
+        value = self._get()
+        if self._counter is not None:
+            return repr(value) != self._counter
+        return not _is_same(value, self._value) or any(
+            len(now := _contents(container)) != len(saved) or not all(map(_is_same, now, saved))
+            for container, saved in self._saved
+        )
+
+    def reset(self) -> None:
+        if self._counter is not None:
+            numbers = self._counter.removeprefix("count(").removesuffix(")").split(",")
+            self._value = itertools.count(*(float(n) if "." in n else int(n) for n in numbers))
+        self._set(self._value)
+        for container, saved in self._saved:
+            _refill(container, saved)
+
+
+class ChangeTracer:
+    """A trace function that finds the line and the record that first change each variable.
+
+    Attributes:
+        found: The origin of the first change, by the name of the variable.
+    """
+
+    def __init__(self, variables: Iterable[Variable], origins: Origins) -> None:
+        self.found: dict[str, Origin] = {}
+        self._unchanged = list(variables)
+        self._origins = origins
+        self._previous: Origin | None = None
+
+    def start(self, frames: Iterable[FrameType]) -> None:
+        """Trace the calling thread, including these frames, which have already begun."""
+        for frame in frames:
+            frame.f_trace = self._trace
+        sys.settrace(self._trace)
+
+    def _trace(self, frame: FrameType, event: str, _: object) -> Any:
+        if not self._origins.code.has_file(frame.f_code.co_filename):
+            return None
+        for variable in [each for each in self._unchanged if each.has_changed()]:
+            self._unchanged.remove(variable)
+            self.found[variable.name] = self._previous or self._origins.at(line_of(frame))
+        if event == "line":
+            self._previous = self._origins.at(line_of(frame))
+        if not self._unchanged:
+            sys.settrace(None)
+        return self._trace
+
+
+def variables_of(app: Any, modules: Iterable[ModuleType], code: UserCode) -> list[Variable]:
+    """Return the variables of an application whose agents have started."""
+    bindings: list[_Binding] = []
+    definitions: list[Any] = [agent.fun for agent in app.agents.values()]
+    for module in modules:
+        bindings += _attributes(module, module.__name__)
+        definitions += vars(module).values()
+    seen = set[int]()
+    for definition in definitions:  # grows, because functions and classes refer to others
+        if id(definition) not in seen:
+            seen.add(id(definition))
+            found = _bindings_in(definition, code)
+            bindings += found
+            definitions += [each.get() for each in found]
+    for agent in app.agents.values():
+        for frame in agent_frames(agent, code)[:1]:
+            bindings += [
+                _Binding(
+                    f"{name} (a local variable of {agent.name})",
+                    partial(_get_local, agent, code, name),
+                    partial(_set_local, agent, code, name),
+                )
+                for name in frame.f_locals
+                if name not in frame.f_code.co_freevars
+            ]
+    return [Variable(each, code) for each in bindings]
+
+
+def agent_frames(agent: Any, code: UserCode) -> list[FrameType]:
+    """Return the frame of each running instance of an agent's function."""
+    running = [actor.it for actor in agent.live_actors()]
+    frames = [
+        getattr(each, name)
+        for each in running
+        for name in ("cr_frame", "ag_frame")
+        if hasattr(each, name)
+    ]
+    return [each for each in frames if each is not None and code.has_file(each.f_code.co_filename)]
+
+
+def _bindings_in(definition: Any, code: UserCode) -> list[_Binding]:
+    """Return the variables that a class, function or bound method of the application holds."""
+    kind = cast("type", type(definition))
+    if issubclass(kind, type) and _is_user_class(definition, code):
+        return _attributes(definition, f"{definition.__module__}.{definition.__qualname__}")
+    if kind is MethodType and _is_user_class(type(definition.__self__), code):
+        return [_Binding(f"self of {definition.__qualname__}", lambda: definition.__self__, _keep)]
+    if kind is not FunctionType or not code.has_file(definition.__code__.co_filename):
+        return []
+    name = f"{definition.__module__}.{definition.__qualname__}"
+    cells = zip(definition.__code__.co_freevars, definition.__closure__ or (), strict=True)
+    defaults = (definition.__defaults__, definition.__kwdefaults__)
+    return [
+        *_attributes(definition, name),
+        _Binding(f"a default argument of {name}", lambda: defaults, _keep),
+        *(
+            _Binding(
+                f"{variable} (a closure variable of {name})",
+                partial(_get_cell, cell),
+                partial(setattr, cell, "cell_contents"),
+            )
+            for variable, cell in cells
+        ),
+    ]
+
+
+def _attributes(owner: object, prefix: str) -> list[_Binding]:
+    return [
+        _Binding(f"{prefix}.{name}", partial(vars(owner).get, name), partial(setattr, owner, name))
+        for name in vars(owner)
+        if not name.startswith("__")
+    ]
+
+
+def _keep(_: object) -> None:
+    """Assign nothing, for a value that can only be modified in place."""
+
+
+def _get_cell(cell: CellType) -> object:
+    with suppress(ValueError):
+        return cell.cell_contents
+    return _MISSING
+
+
+def _get_local(agent: Any, code: UserCode, name: str) -> object:
+    frames = agent_frames(agent, code)
+    return frames[0].f_locals.get(name, _MISSING) if frames else _MISSING
+
+
+def _set_local(agent: Any, code: UserCode, name: str, value: object) -> None:
+    for frame in agent_frames(agent, code)[:1]:
+        frame.f_locals[name] = value
+        if sys.version_info < (3, 13):  # `f_locals` is a copy there
+            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+
+
+def _is_user_class(cls: type, code: UserCode) -> bool:
+    """Return whether the application defines a class, and no library defines one of its bases."""
+    files = [
+        vars(sys.modules[base.__module__]).get("__file__")
+        for base in cls.__mro__
+        if base.__module__ in sys.modules and base.__module__ not in ("builtins", "abc", "typing")
+    ]
+    return bool(files) and all(file and code.has_file(file) for file in files)
+
+
+def _containers(value: object, code: UserCode) -> Iterator[Any]:
+    """Yield the mutable containers that are part of a value."""
+    waiting: list[Any] = [value]
+    seen = set[int]()
+    while waiting:
+        item = waiting.pop()
+        kind = cast("type", type(item))
+        if kind in _SCALARS or id(item) in seen:
+            continue
+        seen.add(id(item))
+        if issubclass(kind, tuple):
+            waiting += item
+        elif kind is Random or issubclass(kind, (dict, list, set, deque, bytearray)):
+            yield item
+            waiting += _contents(item)
+        elif (kind is SimpleNamespace or _is_user_class(kind, code)) and hasattr(item, "__dict__"):
+            waiting.append(vars(item))
+
+
+def _contents(container: Any) -> list[Any]:
+    if type(container) is Random:
+        version, state, next_gauss = container.getstate()
+        return [version, next_gauss, *state]
+    if isinstance(container, dict):
+        return [part for item in cast("dict[Any, Any]", container).items() for part in item]
+    return list(container)
+
+
+def _refill(container: Any, contents: list[Any]) -> None:
+    if type(container) is Random:
+        container.setstate((contents[0], tuple(contents[2:]), contents[1]))
+        return
+    container.clear()
+    if isinstance(container, dict):
+        for key, value in zip(contents[::2], contents[1::2], strict=True):
+            container[key] = value
+    elif isinstance(container, set):
+        cast("set[Any]", container).update(contents)
+    else:
+        container.extend(contents)
+
+
+def _is_same(one: object, other: object) -> bool:
+    return one is other or (type(one) is type(other) and type(one) in _SCALARS and one == other)
