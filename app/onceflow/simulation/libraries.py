@@ -7,6 +7,7 @@ replaced. onceflow's own code is never patched; it uses `onceflow.environment`.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 import sys
@@ -23,6 +24,7 @@ import mode
 from faust.tables.base import Collection
 
 from onceflow.environment import env
+from onceflow.simulation.loop import VirtualLoop
 from onceflow.simulation.scheduler import Scheduler
 
 _LIBRARIES: Final = ("faust", "mode")
@@ -51,6 +53,7 @@ _SIMULATED: Final[dict[Callable[..., Any], Callable[..., Any]]] = {
     time.time_ns: lambda: int(env.time() * 1e9),
     time.sleep: lambda seconds: env.sleep(seconds),  # noqa: PLW0108
     os.urandom: lambda size: env.token_bytes(size),  # noqa: PLW0108
+    asyncio.new_event_loop: lambda: VirtualLoop(_active[-1].current),  # for asyncio.run
 }
 
 _REPLACEMENTS: Final = {id(real): _redirected(real, each) for real, each in _SIMULATED.items()}
@@ -59,7 +62,7 @@ _REPLACEMENTS: Final = {id(real): _redirected(real, each) for real, each in _SIM
 @contextmanager
 def deterministic_libraries(scheduler: Scheduler) -> Generator[None]:
     """Replace the sources of nondeterminism in the standard library, Faust and mode."""
-    names = ["time", "os", "random"]
+    names = ["time", "os", "random", "asyncio", "asyncio.events"]
     names += [name for name in sys.modules if name.partition(".")[0] in _LIBRARIES]
     with ExitStack() as restore:
         for name in names:
