@@ -82,6 +82,7 @@ class Ledger:
         self.plan = plan
         self.records = {each.id: each for each in plan.records}
         self.commits = 0
+        self.last_commit_s = 0.0
         self.consumed: defaultdict[str, list[Delivery]] = defaultdict(list)
         self.outputs: defaultdict[str, list[Output]] = defaultdict(list)
         self.dead_letters: list[DeadLetter] = []
@@ -98,6 +99,7 @@ class Ledger:
     def add(self, transaction: CommittedTransaction) -> bool:
         """Take in a committed transaction, and return whether it has changed anything."""
         self.commits += 1
+        self.last_commit_s = self._simulation.scheduler.now
         has_advanced = self._advance_offsets()
         for record in transaction.records:
             self._add_record(record)

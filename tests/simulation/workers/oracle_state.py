@@ -29,7 +29,7 @@ ROWS_MAX = 10_000
 async def read_stores(app: Any) -> Stores:
     """Return the entries that a worker's own stores have."""
     return {
-        name: {key: value for key, value in table.items() if f"{SENTINEL}-" not in str(key)}
+        name: dict(entry for entry in table.items() if f"{SENTINEL}-" not in str(entry))
         for name, table in app.tables.items()
         if not name.startswith("tables")  # the internal state of the table-table join
     }
@@ -102,7 +102,7 @@ def _changelog_rows(ledger: Ledger, table: Any) -> list[StateRow]:
         records = [each for each in ledger.topic(topic) if each.partition == number]
         changes = [each.key for each in records], [each.value for each in records]
         rows += rows_of(source, number, [changes], ROWS_MAX)
-    return [row for row in rows if not str(row.key).startswith(SENTINEL)]
+    return [row for row in rows if f"{SENTINEL}-" not in str(row)]
 
 
 def check_sinks(

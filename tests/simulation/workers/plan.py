@@ -129,10 +129,12 @@ def _draw_settings(rng: Random) -> dict[str, int | str]:
 
 
 def _draw_stream_join(rng: Random) -> StreamJoin:
+    how = rng.choice(("inner", "left", "right", "outer"))
     return StreamJoin(
-        how=rng.choice(("inner", "left", "right", "outer")),
+        how=how,
         within_s=rng.choice(JOIN_INTERVALS_S),
-        right=rng.choice("abbb"),
+        # In an outer self-join, both unmatched sides of a record would have the same id.
+        right=rng.choice("b" if how == "outer" else "abbb"),
         is_repartitioned=rng.random() < 0.2,
     )
 

@@ -24,6 +24,8 @@ FIRST_ASSIGNMENT_S = 20
 PROGRESS_S = 150
 """How long after the last fault all work must be done. Expired sessions and transactions, and
 repeated processing timeouts, take most of it."""
+SILENCE_S = 60
+"""After so long without input or a commit, wrong results are final: all sessions have expired."""
 QUIET_S = 0.25
 """How long no transaction must have committed before the results are compared."""
 
@@ -153,6 +155,8 @@ class _Run:
                 problems = list(self._check_results())
                 if not problems:
                     return
+                if simulation.scheduler.now > ledger.last_commit_s + SILENCE_S:
+                    break
             else:
                 problems = [Problem("endless commits", self._waiting())]
             wait_s = min(2.0, wait_s * 1.3) if is_quiet else QUIET_S
