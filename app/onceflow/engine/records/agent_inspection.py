@@ -23,6 +23,7 @@ from dataclasses import dataclass, field
 from datetime import date, time, timedelta, tzinfo
 from decimal import Decimal
 from enum import Enum
+from functools import lru_cache
 from itertools import chain
 from logging import Logger
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
@@ -172,20 +173,35 @@ def values_of(code: CodeType, known: dict[str, Any]) -> Iterator[Any]:
     Other attributes are skipped, because they may be named like an agent: ``add`` of a set, say.
     Those of libraries' modules belong to the libraries.
     """
-    module: dict[str, Any] = {}
-    for each in dis.get_instructions(code):
-        if each.opname == "EXTENDED_ARG":
-            continue  # part of the next instruction
-        if each.opname in _LOADS_OF_NAMES:
-            value = known.get(each.argval)
-        elif each.opname in _LOADS_OF_ATTRIBUTES:
-            value = module.get(each.argval)
-        else:
-            value = None
-        is_own = isinstance(value, ModuleType) and not _is_library(value.__name__)
-        module = vars(value) if is_own else {}
-        if value is not None:
+    for name, *attributes in _bytecode_of(code).loads:
+        value = known.get(name)
+        while value is not None:
             yield value
+            is_own = isinstance(value, ModuleType) and not _is_library(value.__name__)
+            value = vars(value).get(attributes.pop(0)) if is_own and attributes else None
+
+
+class _Bytecode(NamedTuple):
+    """The dotted names that a code object loads, such as `["shop", "orders"]`, and its imports."""
+
+    loads: list[list[str]]
+    imports: list[str]
+
+
+@lru_cache(maxsize=_PARTS_MAX)
+def _bytecode_of(code: CodeType) -> _Bytecode:
+    """Disassemble a code object. This is slow, and the same code is inspected for each table."""
+    found, dotted = _Bytecode([], []), list[str]()
+    for each in dis.get_instructions(code):
+        if each.opname in _LOADS_OF_NAMES:
+            found.loads.append(dotted := [each.argval])
+        elif each.opname in _LOADS_OF_ATTRIBUTES:
+            dotted.append(each.argval)
+        elif each.opname != "EXTENDED_ARG":  # which is a part of the next instruction
+            dotted = []
+        if each.opname == "IMPORT_NAME":
+            found.imports.append(each.argval)
+    return found
 
 
 def scope_of(function: FunctionType) -> dict[str, Any]:
@@ -380,10 +396,7 @@ def _used(function: FunctionType) -> list[Any] | None:
 
 def _imports(code: CodeType) -> bool:
     """Return whether code imports anything but libraries when it runs."""
-    return any(
-        each.opname == "IMPORT_NAME" and not _is_library(each.argval)
-        for each in dis.get_instructions(code)
-    )
+    return not all(map(_is_library, _bytecode_of(code).imports))
 
 
 def _is_library(module: str | None) -> bool:
