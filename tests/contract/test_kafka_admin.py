@@ -104,6 +104,7 @@ def test_the_partition_count_can_only_grow(broker):
     result(broker.admin.create_partitions([NewPartitions(topic, 3)]))
     wait_until(lambda: len(description(broker, topic).partitions) == 3)
     assert broker.end(topic) == 1
+    assert failure(broker.end, topic, 3) == "_NOENT"
 
 
 @contract()

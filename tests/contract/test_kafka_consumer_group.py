@@ -189,11 +189,13 @@ def test_a_new_subscription_assigns_the_new_topic(broker, protocol):
 
 
 @contract()
-def test_a_subscription_to_an_unknown_topic_delivers_an_error(broker):
+@both_protocols
+def test_only_a_classic_member_reports_a_subscribed_topic_that_does_not_exist(broker, protocol):
     topic = broker.topic()
-    member = broker.member(topic, f"{topic}-missing")
-    wait_until(lambda: member.errors and member.owned, member)
-    assert member.errors[0].name() == "UNKNOWN_TOPIC_OR_PART"
+    member = broker.joined(topic, f"{topic}-missing", protocol=protocol)
+    member.messages += member.consumer.consume(1, QUIET_S)
+    expected = ["UNKNOWN_TOPIC_OR_PART"] if protocol is CLASSIC else []
+    assert [error.name() for error in member.errors] == expected
     assert member.owned == {(topic, 0)}
 
 

@@ -380,10 +380,26 @@ def test_a_commit_that_times_out_can_still_take_effect(broker):
 
     assert failure(producer.commit_transaction, QUIET_S) == "_TIMED_OUT retriable"
     assert failure(producer.abort_transaction, QUIET_S) == "_CONFLICT retriable"
+    assert failure(producer.begin_transaction) == "_CONFLICT retriable"
     assert broker.last_stable_offset(topic) == 0
     host.heal()
     assert broker.read(topic, end=2) == [(0, b"a")]
     producer.commit_transaction(TIMEOUT_S)
+
+
+@contract(pytest.mark.long)
+def test_an_abort_that_times_out_can_only_be_resumed(broker):
+    topic = broker.topic()
+    host = broker.remote()
+    producer = host.producer()
+    send(producer, topic, b"a")
+    host.isolate()
+
+    assert failure(producer.abort_transaction, QUIET_S) == "_TIMED_OUT retriable"
+    assert failure(producer.commit_transaction, QUIET_S) == "_CONFLICT retriable"
+    host.heal()
+    producer.abort_transaction(TIMEOUT_S)
+    assert broker.read(topic, end=2) == []
 
 
 @contract()

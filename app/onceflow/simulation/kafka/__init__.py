@@ -10,6 +10,7 @@ runs unchanged in virtual time. Every request and every response is an event of 
 - Between them: ``network``. Scenarios use ``cluster``.
 
 There is one broker. Replication, leader elections, compression, ACLs and quotas are not modelled.
+The tests ``tests/contract/test_kafka_*.py`` compare this package with a real broker.
 """
 
 from onceflow.simulation.kafka.cluster import Cluster

@@ -148,6 +148,9 @@ class AdminClient:
         """Return the earliest or latest offsets of partitions, or those for timestamps."""
 
         def find(row: TopicPartition) -> admin.ListOffsetsResultInfo:
+            if row.partition >= self._broker.partition_count(row.topic):
+                # librdkafka finds no leader to send the request to.
+                raise BrokerError(KafkaError._NOENT)
             offset, timestamp_ms = self._broker.list_offset(
                 Partition(row.topic, row.partition),
                 topic_partition_offsets[row]._value,

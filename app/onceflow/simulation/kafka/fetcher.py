@@ -229,7 +229,8 @@ class Fetcher:
         """Deliver a partition from another offset."""
         cursor = self.cursors.get(partition)
         if cursor is None or cursor.is_halted:
-            code = KafkaError._UNKNOWN_PARTITION if cursor is None else KafkaError._STATE
+            is_known = any(each.topic == partition.topic for each in self.cursors)
+            code = KafkaError._STATE if is_known else KafkaError._UNKNOWN_PARTITION
             raise KafkaException(KafkaError(code, f"Failed to seek to offset {offset}"))
         cursor.position, cursor.app_offset = offset, OFFSET_INVALID
         cursor.eof_offset = OFFSET_INVALID

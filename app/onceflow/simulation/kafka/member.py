@@ -134,6 +134,10 @@ class GroupMember(ABC):
         """Do what is due at each heartbeat interval."""
 
     @abstractmethod
+    def _on_stall(self) -> None:
+        """React to an application that has exceeded ``max.poll.interval.ms``."""
+
+    @abstractmethod
     def _leave(self) -> None:
         """Tell the coordinator that the member leaves."""
 
@@ -228,9 +232,6 @@ class GroupMember(ABC):
         else:
             self._heartbeat()
 
-    def _on_stall(self) -> None:
-        self._leave()
-
 
 class ClassicMember(GroupMember):
     """A member under the classic protocol. Each rebalance revokes all of its partitions."""
@@ -240,6 +241,13 @@ class ClassicMember(GroupMember):
 
     _acknowledged_s = 0.0
 
+    def subscribe(self, topics: Iterable[str]) -> None:
+        """Join the group, or change the subscription, and report topics that do not exist."""
+        super().subscribe(topics)
+        wanted, existing = self._topics, self._client.broker.topics
+        handle = at_once(lambda: [topic for topic in wanted if topic not in existing])
+        self._client.data.send(Request("Metadata", handle, self._report_missing, lambda _: None))
+
     def close(self) -> None:
         """Revoke all partitions. A static member stays in the group until its session expires."""
         self._topics, self._must_leave = (), self._must_leave or self._instance_id is None
@@ -248,6 +256,11 @@ class ClassicMember(GroupMember):
     def _timing(self) -> tuple[float, float]:
         seconds = self._client.seconds
         return seconds("session.timeout.ms", 45_000), seconds("heartbeat.interval.ms", 3_000)
+
+    def _report_missing(self, topics: list[str]) -> None:
+        for topic in topics:
+            text = f"Subscribed topic not available: {topic}"
+            self._on_error(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART, text))
 
     def _group(self) -> ClassicGroup:
         return self._client.broker.group(self._group_id, ClassicGroup)
@@ -397,6 +410,10 @@ class IncrementalMember(GroupMember):
             return
         self._reset()
         self._revoke_all(Change.LOSE)
+
+    def _on_stall(self) -> None:
+        # The member leaves only after the next poll. Until then its session may expire.
+        self._must_leave = True
 
     def _reset(self) -> None:
         self.generation, self._target = 0, frozenset()

@@ -95,7 +95,8 @@ class GroupOffsets:
                 del writes[partition]
 
     def _writes(self, offsets: Mapping[Partition, Committed]) -> dict[Partition, _Write]:
-        if any(len(each.metadata.encode()) > METADATA_BYTES_MAX for each in offsets.values()):
+        # confluent_kafka sends the metadata with a terminating zero byte.
+        if any(len(each.metadata.encode()) + 1 > METADATA_BYTES_MAX for each in offsets.values()):
             raise BrokerError(KafkaError.OFFSET_METADATA_TOO_LARGE)
         position = next(self._positions)
         return {partition: _Write(position, each) for partition, each in offsets.items()}

@@ -51,6 +51,13 @@ class _State(Enum):
     FATAL_ERROR = "FatalError"
 
 
+_ENDING: Final = (
+    *(_State.BEGIN_COMMIT, _State.COMMITTING, _State.COMMIT_NOT_ACKED),
+    *(_State.BEGIN_ABORT, _State.ABORTING, _State.ABORT_NOT_ACKED),
+)
+"""States in which only the commit or abort that is in progress may be called again."""
+
+
 class _TransactionManager:
     """A producer's transaction state, and its requests to the coordinators."""
 
@@ -70,10 +77,14 @@ class _TransactionManager:
         sender.on_failure = self._on_delivery_failure
 
     def require(self, *states: _State) -> None:
-        """Raise the transaction's error, or else ``_STATE``, unless it is in one of the states."""
-        if self.state not in states:
-            text = f"Operation not valid in state {self.state.value}"
-            raise KafkaException(self.error or KafkaError(KafkaError._STATE, text))
+        """Raise the error of a call that needs one of these states, unless it is in one."""
+        if self.state in states:
+            return
+        if self.state in _ENDING:
+            text = "Conflicting API call is already in progress"
+            raise KafkaException(KafkaError(KafkaError._CONFLICT, text, retriable=True))
+        text = f"Operation not valid in state {self.state.value}"
+        raise KafkaException(self.error or KafkaError(KafkaError._STATE, text))
 
     def enter(self, state: _State) -> None:
         """Change the state."""
@@ -95,6 +106,7 @@ class _TransactionManager:
         """Begin a transaction, of which the broker learns with the first partition."""
         self._is_known_to_broker = False
         self._sender.registered.clear()
+        self._sender.has_unrouted_records = False
         self.state = _State.IN_TRANSACTION
 
     def send_offsets(
@@ -206,6 +218,8 @@ class _TransactionManager:
     def _on_delivery_failure(self, code: int) -> None:
         if code in _FENCED:
             self._fail_fatally(code)
+        elif code == KafkaError._MSG_TIMED_OUT:
+            self.fail_abortably(KafkaError._TIMED_OUT)
         else:
             self.fail_abortably(code)
 
@@ -355,6 +369,8 @@ class Producer:
             manager.enter(_State.BEGIN_COMMIT)
             if self.flush(timeout):
                 raise _timed_out()
+            if self._sender.has_unrouted_records:
+                manager.fail_abortably(KafkaError._INCONSISTENT)
             manager.require(_State.BEGIN_COMMIT)
             manager.end(is_commit=True)
         self._finish(_State.COMMITTING, _State.COMMIT_NOT_ACKED, deadline_s)

@@ -63,6 +63,8 @@ class Sender:
         on_new_partition: called when a record is queued for a partition that is not registered.
         on_failure: called with the error code when records could not be delivered.
         has_sequence_gap: whether a batch failed, so that the producer needs a new epoch.
+        has_unrouted_records: whether records failed because their topic or partition does not
+            exist. librdkafka lets their transaction go on, and fails its commit.
     """
 
     def __init__(self, client: Client) -> None:
@@ -75,6 +77,7 @@ class Sender:
         self.on_new_partition: Callable[[Partition], None] | None = None
         self.on_failure: Callable[[int], None] | None = None
         self.has_sequence_gap = False
+        self.has_unrouted_records = False
         self._client = client
         self._random = client.scheduler.random("kafka.partitioner")
         self._transactional_id: str | None = client.settings.get("transactional.id")
@@ -151,16 +154,13 @@ class Sender:
         if waited_s < self._client.seconds("topic.metadata.propagation.max.ms", 30_000):
             self._client.process.call_later(_METADATA_RETRY_S, self._request_metadata, topic)
             return
-        code = KafkaError.UNKNOWN_TOPIC_OR_PART
-        self._report(Partition(topic, -1), self._unpartitioned.pop(topic), code)
-        self._failed(code)
+        self._fail_unrouted(topic, self._unpartitioned.pop(topic), KafkaError.UNKNOWN_TOPIC_OR_PART)
 
     def _route(self, topic: str, queued: QueuedRecord) -> None:
         partition_count = self.partition_counts[topic]
         number: int | None = queued.partition
         if queued.partition >= partition_count:
-            self._report(Partition(topic, -1), [queued], KafkaError._UNKNOWN_PARTITION)
-            self._failed(KafkaError._UNKNOWN_PARTITION)
+            self._fail_unrouted(topic, [queued], KafkaError._UNKNOWN_PARTITION)
             return
         if queued.partition < 0:
             number = partition_for(queued.record.key, partition_count)
@@ -227,6 +227,11 @@ class Sender:
         self._client.scheduler.count("kafka.delivery_failed")
         if self.on_failure is not None:
             self.on_failure(code)
+
+    def _fail_unrouted(self, topic: str, records: list[QueuedRecord], code: int) -> None:
+        self._client.scheduler.count("kafka.delivery_failed")
+        self.has_unrouted_records = True
+        self._report(Partition(topic, -1), records, code)
 
     def _fail_waiting(self, queue: _PartitionQueue, code: int) -> None:
         if queue.waiting:
