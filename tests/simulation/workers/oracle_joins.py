@@ -34,13 +34,13 @@ def joined_records(ledger: Ledger, agent: Agent) -> list[Delivery]:
         and first_ms <= right.time_ms - left.time_ms <= last_ms
     ]
     results = [Delivery(f"{a.id}+{b.id}", a.key, max(a.time_ms, b.time_ms)) for a, b in pairs]
-    # An unmatched record has the first time after its join interval, or its own if that is later.
+    # An unmatched record has the first time that is after its own and after its join interval.
     if join.how in ("left", "outer"):
         alone = [each for each in lefts if all(each is not left for left, _ in pairs)]
-        results += [Delivery(e.id, e.key, e.time_ms + max(last_ms + 1, 0)) for e in alone]
+        results += [Delivery(e.id, e.key, e.time_ms + max(last_ms, 0) + 1) for e in alone]
     if join.how in ("right", "outer"):
         alone = [each for each in rights if all(each is not right for _, right in pairs)]
-        results += [Delivery(e.id, e.key, e.time_ms + max(1 - first_ms, 0)) for e in alone]
+        results += [Delivery(e.id, e.key, e.time_ms + max(-first_ms, 0) + 1) for e in alone]
     return results
 
 
