@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from confluent_kafka import OFFSET_INVALID, TopicCollection, TopicPartition
 from confluent_kafka.admin import (
     AlterConfigOpType,
@@ -107,7 +108,7 @@ def test_the_partition_count_can_only_grow(broker):
     assert failure(broker.end, topic, 3) == "_NOENT"
 
 
-@contract()
+@contract(pytest.mark.long)
 def test_a_recreated_topic_has_a_new_id_and_neither_records_nor_committed_offsets(broker):
     topic = broker.topic()
     broker.fill(topic, b"a")
@@ -150,7 +151,7 @@ def test_list_offsets_finds_the_first_record_at_or_after_a_time(broker):
     assert [broker.offset(topic, OffsetSpec.for_timestamp(t)) for t in times_ms] == [0, 0, 1, -1]
 
 
-@contract()
+@contract(pytest.mark.long)
 def test_requests_time_out_while_the_broker_is_unreachable(broker):
     topic = broker.topic()
     host = broker.remote()

@@ -102,7 +102,7 @@ def test_an_incremental_rebalance_moves_only_some_partitions_and_keeps_topics_to
     assert first.events[-1] == ("assign", moved)
 
 
-@contract()
+@contract(pytest.mark.long)
 @both_protocols
 def test_partitions_move_only_after_their_owner_has_polled(broker, protocol):
     topic = broker.topic(2)
@@ -151,7 +151,7 @@ def test_a_pending_revocation_overtakes_fetched_records(broker):
     assert summary(busy.messages)[:1] != [(1, b"b")]
 
 
-@contract()
+@contract(pytest.mark.long)
 def test_a_classic_member_without_partitions_gets_an_empty_assignment(broker):
     topic = broker.topic()
     owner = broker.joined(topic, worker_id="a")
@@ -177,7 +177,7 @@ def test_only_the_group_metadata_shows_that_an_incremental_member_is_idle(broker
     assert owner.events == [("assign", [0])]
 
 
-@contract()
+@contract(pytest.mark.long)
 @both_protocols
 def test_a_new_subscription_assigns_the_new_topic(broker, protocol):
     old, new = broker.topic(), broker.topic()
@@ -188,7 +188,7 @@ def test_a_new_subscription_assigns_the_new_topic(broker, protocol):
     assert member.events == [("assign", [0]), *revoked, ("assign", [0])]
 
 
-@contract()
+@contract(pytest.mark.long)
 @both_protocols
 def test_only_a_classic_member_reports_a_subscribed_topic_that_does_not_exist(broker, protocol):
     topic = broker.topic()
@@ -212,7 +212,7 @@ def test_a_transaction_with_the_group_metadata_of_an_earlier_generation_is_abort
     assert broker.committed(topic) == (5, "marker")
 
 
-@contract()
+@contract(pytest.mark.long)
 def test_an_earlier_member_epoch_is_accepted_only_for_partitions_that_the_member_kept(broker):
     topic = broker.topic(2)
     first = broker.joined(topic, protocol=CONSUMER)
@@ -227,7 +227,7 @@ def test_an_earlier_member_epoch_is_accepted_only_for_partitions_that_the_member
     assert error == "ILLEGAL_GENERATION abortable"
 
 
-@contract()
+@contract(pytest.mark.long)
 @both_protocols
 def test_a_transaction_with_the_group_metadata_of_a_former_member_is_abortable(broker, protocol):
     topic = broker.topic()
@@ -283,7 +283,7 @@ def test_a_commit_for_an_unknown_topic_fails(broker):
     assert broker.committed(missing) == (OFFSET_INVALID, None)
 
 
-@contract()
+@contract(pytest.mark.long)
 @both_protocols
 def test_a_restarted_static_member_gets_its_partitions_without_a_rebalance(broker, protocol):
     topic = broker.topic(2)

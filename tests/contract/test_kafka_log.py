@@ -61,7 +61,7 @@ def test_a_record_keeps_its_key_value_timestamp_and_headers(broker):
     assert before_ms <= records[1].timestamp()[1] <= now_ms()
 
 
-@contract()
+@contract(pytest.mark.long)
 def test_keys_are_partitioned_by_murmur2(broker):
     topic = broker.topic(5)
     producer = broker.plain_producer()
@@ -73,7 +73,7 @@ def test_keys_are_partitioned_by_murmur2(broker):
     assert [found[key] for key in keys] == [partition_for(key, 5) for key in keys]
 
 
-@contract()
+@contract(pytest.mark.long)
 def test_a_full_queue_raises_buffer_error_until_reports_are_served(broker):
     topic = broker.topic()
     producer = broker.plain_producer({"queue.buffering.max.messages": 2})
@@ -86,7 +86,7 @@ def test_a_full_queue_raises_buffer_error_until_reports_are_served(broker):
     assert broker.read(topic, end=3) == [(0, b"a"), (1, b"b"), (2, b"d")]
 
 
-@contract()
+@contract(pytest.mark.long)
 @pytest.mark.parametrize(
     ("config", "size_bytes", "ahead_ms", "expected"),
     [
@@ -213,7 +213,7 @@ def test_offsets_for_times_finds_the_first_record_at_or_after_a_time(broker):
     assert found == [0, 1, 1, -1]
 
 
-@contract()
+@contract(pytest.mark.long)
 def test_lost_connections_cause_neither_duplicates_nor_gaps(broker):
     topic = broker.topic()
     host = broker.remote()

@@ -190,7 +190,7 @@ def test_a_new_producer_aborts_the_open_transaction_of_its_id(broker):
     assert broker.read(topic, end=4) == [(2, b"successor")]
 
 
-@contract()
+@contract(pytest.mark.long)
 @pytest.mark.parametrize("call", ["abort", "send_offsets", "produce", "first_produce", "commit"])
 def test_every_request_of_a_fenced_producer_is_fatal(broker, call):
     topic = broker.topic(2)
@@ -334,7 +334,7 @@ def test_offset_metadata_above_the_brokers_limit_makes_the_transaction_abortable
     assert error == "OFFSET_METADATA_TOO_LARGE abortable"
 
 
-@contract()
+@contract(pytest.mark.long)
 @pytest.mark.parametrize(
     ("lost", "fate"),
     [
@@ -402,7 +402,7 @@ def test_an_abort_that_times_out_can_only_be_resumed(broker):
     assert broker.read(topic, end=2) == []
 
 
-@contract()
+@contract(pytest.mark.long)
 def test_flush_returns_the_number_of_unacknowledged_records(broker):
     topic = broker.topic()
     host = broker.remote()
@@ -418,7 +418,7 @@ def test_flush_returns_the_number_of_unacknowledged_records(broker):
     assert broker.read(topic, end=4) == [(0, b"a"), (1, b"b"), (2, b"c")]
 
 
-@contract()
+@contract(pytest.mark.long)
 def test_init_transactions_can_be_repeated_after_a_timeout(broker):
     host = broker.remote()
     producer = host.new_producer()
@@ -467,7 +467,7 @@ def test_a_late_duplicate_of_a_commit_commits_half_of_the_next_transaction(broke
     assert failure(producer.abort_transaction, TIMEOUT_S) == "INVALID_TXN_STATE fatal"
 
 
-@contract()
+@contract(pytest.mark.long)
 @pytest.mark.parametrize("late", ["EndTxn", "Produce"])
 def test_a_new_producer_is_safe_from_late_duplicates_of_its_predecessor(broker, late):
     topic = broker.topic()
