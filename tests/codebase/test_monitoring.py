@@ -5,6 +5,7 @@ That the queries return something is the business of ``tests/integration/test_da
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 
@@ -208,7 +209,11 @@ def test_panels_do_not_lie_on_one_another():
 
 def promtool(programs, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [str(programs / "promtool"), *arguments], capture_output=True, text=True, check=False
+        [str(programs / "promtool"), *arguments],
+        env={**os.environ, "GOGC": "400"},  # Go collects garbage less often, which saves CPU time
+        capture_output=True,
+        text=True,
+        check=False,
     )
 
 
