@@ -11,9 +11,16 @@ import pytest_timeout
 from hypothesis import HealthCheck, settings
 
 from harness.prerequisites import search_path
+from harness.sampling import SAMPLE_EXAMPLES
 
 TEARDOWN_S = 300
 """Ends the whole run: pytest's own timeout is off once a test has failed."""
+
+GC_THRESHOLDS = (20_000, 5, 5)
+"""At Python's default of 700 new objects, the garbage collector takes a tenth of the CPU time."""
+
+# Importing and collecting tests creates millions of objects and hardly any garbage.
+gc.disable()
 
 # How long an example takes is up to what else the machine does, and tells nothing of the code.
 settings.register_profile(
@@ -38,10 +45,19 @@ pytest_plugins = [
 ]
 
 
+def pytest_configure(config):
+    """Run a sample of Hypothesis's examples in ``make test``; ``make long`` runs them all."""
+    if config.getoption("tier") and not config.getoption("long"):
+        settings.register_profile("sample", settings.default, max_examples=SAMPLE_EXAMPLES)
+        settings.load_profile("sample")
+
+
 def pytest_collection_finish():
-    """Spare the garbage collector what imports and collecting made: it stays until the end."""
+    """Start the garbage collector, without the objects that exist now: they stay until the end."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(*GC_THRESHOLDS)
+    gc.enable()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -82,13 +82,24 @@ def pytest_generate_tests(metafunc):
 
 def tiers_of(file: Path) -> tuple[Tier, Tier]:
     """Tell which process takes the quick tests of a file, and which those with a real server."""
-    return dealt(file.name, QUICK), dealt(file.name, REAL)
+    # One process takes all tests of schemas, because starting a schema registry is expensive.
+    subject = "schemas" if file.name.startswith("test_schema_") else file.name
+    return dealt(file.name, QUICK), dealt(subject, REAL)
 
 
 def tier_of(item) -> Tier:
     quick, real = tiers_of(item.path)
     is_real = SERVERS & {*item.fixturenames} or item.get_closest_marker("kafka")
     return real if is_real else quick
+
+
+def runs_in_regular(item) -> bool:
+    return item.get_closest_marker("long") is None
+
+
+def runs_in_long(item) -> bool:
+    """Hypothesis tests are in both suites: the regular one runs only a sample of their examples."""
+    return any(map(item.get_closest_marker, ("long", "hypothesis")))
 
 
 def dealt(name: str, tiers) -> Tier:
@@ -116,7 +127,7 @@ def pytest_collection_modifyitems(config, items):
 
     def is_wanted(item):
         taken_by = dealt(item.nodeid, REAL) if is_long else tier_of(item)
-        return tier in (None, taken_by) and is_long == bool(item.get_closest_marker("long"))
+        return tier in (None, taken_by) and (runs_in_long if is_long else runs_in_regular)(item)
 
     choose(config, items, is_wanted)
 
@@ -140,7 +151,8 @@ def choose(config, items, is_wanted) -> None:
     left_out = [item for item in items if not is_wanted(item)]
     if left_out:
         config.hook.pytest_deselected(items=left_out)
-        items[:] = [item for item in items if item not in {*left_out}]
+        unwanted = {*left_out}
+        items[:] = [item for item in items if item not in unwanted]
 
 
 @functools.cache

@@ -14,6 +14,7 @@ from faust.types.tuples import ConsumerMessage
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.sampling import examples
 from onceflow.errors import SerializationError
 
 
@@ -121,7 +122,7 @@ def same(ours, theirs):
 
 @pytest.mark.parametrize("name", TOPICS)
 @given(value=sendable)
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 def test_what_is_sent_are_fausts_bytes(name, value):
     topic = TOPICS[name]
     encode_value = outcome(topic.codecs.encode_value, value)
@@ -132,7 +133,7 @@ def test_what_is_sent_are_fausts_bytes(name, value):
 
 @pytest.mark.parametrize("name", TOPICS)
 @given(raw=wire | named)
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 def test_what_is_received_are_fausts_objects(name, raw):
     topic = TOPICS[name]
     message = ConsumerMessage("t", 0, 0, 0.0, 0, [], None, raw, None, tp=TP("t", 0))

@@ -7,6 +7,7 @@ from itertools import combinations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.sampling import examples
 from onceflow_consensus.errors import ConfChangeRefused
 from onceflow_consensus.quorum.majority import VoteResult
 from onceflow_consensus.raft.confchange import (
@@ -42,7 +43,7 @@ def quorums(configuration):
 
 
 @given(st.lists(changes, max_size=8))
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 def test_every_quorum_before_a_change_meets_every_quorum_after_it(steps):
     tracker = Tracker(10, 1000)
     tracker.restore(configuration_of(frozenset({1, 2, 3})), 5)
@@ -59,7 +60,7 @@ def test_every_quorum_before_a_change_meets_every_quorum_after_it(steps):
 
 
 @given(st.lists(singles, min_size=1, max_size=5))
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 def test_a_joint_change_ends_where_the_operations_lead_one_by_one(operations):
     start = configuration_of(frozenset({1, 2}), frozenset({3}))
     by_one = start

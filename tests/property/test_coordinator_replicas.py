@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.sampling import examples
 from onceflow.coordinator import app_record
 from onceflow.coordinator.machine import CoordinatorMachine
 from onceflow.coordinator.vocabulary import (
@@ -122,7 +123,7 @@ def test_a_replica_that_was_restored_goes_on_like_one_that_was_not(entries, at, 
     assert cut.state == whole.state
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(ENTRIES)
 def test_a_decision_that_was_recorded_stands_and_nothing_in_doubt_is_dropped(entries):
     """INV-META-1 and INV-META-2, seen from outside."""

@@ -12,6 +12,7 @@ from random import Random
 
 import pytest
 
+from harness.sampling import seeds
 from onceflow.decisions.epoch_events import Start
 from onceflow.decisions.failures import (
     EQUAL_FAILURES,
@@ -218,7 +219,7 @@ def application(seed: int, *, kills: float) -> Application:
     )
 
 
-@pytest.mark.parametrize("block", range(4))
+@pytest.mark.parametrize("block", seeds(4, regular=2))
 def test_bad_records_are_dead_lettered_and_good_ones_processed_once(block: int):
     for seed in range(block * 100, block * 100 + 100):
         app = application(seed, kills=0.0)
@@ -239,9 +240,10 @@ def test_a_process_killed_for_no_reason_loses_and_doubles_nothing(block: int):
         assert app.raising | app.killing | app.refused <= set(app.dead), seed
 
 
-def test_a_record_that_kills_far_behind_the_committed_offset_is_found_in_few_lives():
+@pytest.mark.parametrize("block", seeds(5, regular=1))
+def test_a_record_that_kills_far_behind_the_committed_offset_is_found_in_few_lives(block: int):
     lives = []
-    for seed in range(25):
+    for seed in range(block * 5, block * 5 + 5):
         app = application(seed, kills=0.0)
         app.offsets = {each: list(range(3_000)) for each in PARTITIONS}
         app.batch_max = 3_000

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.sampling import examples
 from onceflow.columns import aggregate, reading
 from onceflow.columns.aggregate import AggregateSpec, WindowedFold
 from onceflow.columns.batch import RecordBatch
@@ -164,7 +165,7 @@ def check_alike(spec, all_epochs):
     assert few.tables == many.tables == some.tables
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(specs(), epochs())
 def test_few_records_are_folded_as_many_are(spec, all_epochs):
     check_alike(spec, all_epochs)

@@ -13,6 +13,7 @@ from google.protobuf import struct_pb2
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.sampling import examples
 from harness.steps import at_most
 from onceflow.errors import ConfigError
 from onceflow.schemas import json_checks
@@ -113,7 +114,7 @@ def records(draw):
     return found
 
 
-@settings(max_examples=50)
+@settings(max_examples=examples(50))
 @given(ANY_AVRO | records(), st.binary(max_size=40))
 def test_no_schema_of_avro_does_more_than_fail(schema, value):
     use("AVRO", json.dumps(schema), value)

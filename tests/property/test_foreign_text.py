@@ -15,6 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.page_documents import troubled_worker
+from harness.sampling import examples
 from onceflow.cli.printing import print_json
 from onceflow.cli.records_shown import print_letters, print_replay, print_rows, print_run
 from onceflow.cli.topology import print_parts
@@ -164,7 +165,7 @@ def test_a_document_of_a_command_has_no_other_fields_than_its_own(text):
     assert [each.partition(":")[0] for each in fields] == ["error", "headers"]
 
 
-@settings(max_examples=30)
+@settings(max_examples=examples(30))
 @given(value=st.recursive(TEXTS | st.integers(-(10**400), 10**400) | st.floats(), st.lists))
 def test_json_of_commands_is_read_by_every_program(value):
     (line,) = lines(printed(print_json, {"value": value}))

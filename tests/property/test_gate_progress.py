@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.sampling import examples
 from onceflow.engine.records.gate import Cursor, Gate
 from onceflow.engine.records.reader import Batch
 from onceflow.errors import InvariantViolation
@@ -79,7 +80,7 @@ class World:
     epochs=st.integers(1, 6),
     target=st.booleans(),
 )
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=examples(150), deadline=None)
 def test_gate_commits_only_what_every_reader_has_finished(
     readers: int, seed: int, epochs: int, *, target: bool
 ) -> None:
@@ -119,7 +120,7 @@ def test_gate_commits_only_what_every_reader_has_finished(
 
 
 @given(seed=st.integers(0, 2**32), cut=st.integers(0, 20))
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=examples(50), deadline=None)
 def test_an_aborted_attempt_leaves_nothing_behind(seed: int, cut: int) -> None:
     async def scenario() -> None:
         world = World(2, seed)

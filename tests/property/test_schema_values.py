@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.sampling import examples
 from harness.steps import at_most
 from onceflow.schemas.avro_reader import parse_avro, value_reader
 from onceflow.schemas.avro_writer import changes_nothing, choices
@@ -163,7 +164,7 @@ class Unions:
         return (name, value) if self.draw.random() < 0.05 else value
 
 
-@settings(max_examples=40)
+@settings(max_examples=examples(40))
 @given(st.randoms(use_true_random=False))
 def test_the_types_of_unions_are_those_that_fastavro_chooses(draw):
     drawn = Unions(draw)

@@ -8,6 +8,7 @@ from operator import itemgetter
 
 import pytest
 
+from harness.sampling import seeds
 from onceflow.columns import sessions
 from onceflow.columns.batch import RecordBatch
 from onceflow.columns.sessions import ROWS_FROM, Session, SessionFold
@@ -167,7 +168,7 @@ def told_of(session: Session):
     return session.first_ms, session.last_ms, session.records, session.numbers
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", seeds(SEEDS, regular=50))
 def test_sessions_in_columns_are_those_of_a_table(seed, monkeypatch):
     life, now_ms = Life(seed, monkeypatch), 1_000
     for _ in range(20):

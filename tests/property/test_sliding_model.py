@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.sampling import examples
 from onceflow.decisions import sliding
 from onceflow.decisions.sliding import Blocks, SlidingWindows, part_at, values_between
 
@@ -37,7 +38,7 @@ class Key:
         return joined([(), *values]), len(values)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(
     st.integers(1, 300),
     st.integers(1, 4),

@@ -18,6 +18,7 @@ from hypothesis.stateful import (
     rule,
 )
 
+from harness.sampling import examples
 from harness.task_stores import open_store
 from onceflow.errors import DeserializationError
 from onceflow.state.database import MemoryBudget
@@ -171,4 +172,4 @@ class StoreModel(RuleBasedStateMachine):
 
 
 TestStoreModel = StoreModel.TestCase
-TestStoreModel.settings = settings(max_examples=40, stateful_step_count=30, deadline=None)
+TestStoreModel.settings = settings(max_examples=examples(40), stateful_step_count=30, deadline=None)

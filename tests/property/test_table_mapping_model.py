@@ -22,6 +22,7 @@ from hypothesis.stateful import (
     rule,
 )
 
+from harness.sampling import examples
 from harness.table_driver import TableDriver, make_app
 
 KEYS = st.sampled_from(
@@ -184,7 +185,7 @@ def same(found, wanted):
 
 TestTableModel = TableModel.TestCase
 TestTableModel.settings = settings(
-    max_examples=30,
+    max_examples=examples(30),
     stateful_step_count=30,
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],

@@ -15,6 +15,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from harness.sampling import examples
 from harness.table_driver import TableDriver, make_app
 from onceflow.engine.records.json_notes import read_value, write_value
 
@@ -151,7 +152,7 @@ def tables():
 
 
 @given(value=values)
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @example(value=[(1, 2), {3: {Decimal("1.50")}}])
 @example(value={"__faust": {"ns": Tick._options.namespace}, "symbol": "a", "price": 1.0})
 @example(value={2: 2, None: 3, True: 4, 1.5: 5})
@@ -167,7 +168,7 @@ def test_a_value_is_read_as_it_was_written(value):
 
 
 @given(key=keys, is_windowed=st.booleans())
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @example(key=b"17", is_windowed=False)
 @example(key=b"17", is_windowed=True)
 @example(key=b"ann", is_windowed=True)

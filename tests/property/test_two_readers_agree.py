@@ -13,6 +13,7 @@ from faust.models.fields import StringField
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.sampling import examples
 from onceflow.columns.batch import RecordBatch
 from onceflow.engine.adapter.record_fields import record_fields
 from onceflow.engine.records.json_codec import write_json
@@ -134,7 +135,7 @@ def instant(value):
 
 @pytest.mark.parametrize("cls", CLASSES, ids=lambda cls: cls.__name__)
 @given(data=st.data())
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 def test_columns_hold_what_single_records_have(cls, data):
     raws = data.draw(st.lists(documents(cls), min_size=1, max_size=3))
     topic = TOPICS[cls]

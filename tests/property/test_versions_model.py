@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.sampling import examples
 from onceflow.decisions import versions
 from onceflow.decisions.versions import GRAVE, Changes, History, Version, version_at
 from onceflow.errors import ConfigError
@@ -71,7 +72,7 @@ STEPS = st.lists(
 )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(st.integers(1, 200), st.integers(2, 5), STEPS, st.booleans())
 def test_a_look_at_any_time_equals_a_sort(history_ms, entries_max, steps, has_deletions):
     with pytest.MonkeyPatch.context() as patch:

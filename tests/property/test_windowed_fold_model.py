@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.sampling import examples
 from onceflow.columns import aggregate
 from onceflow.columns.aggregate import AggregateSpec, WindowedFold
 from onceflow.columns.batch import RecordBatch
@@ -184,7 +185,7 @@ class Run:
         assert stored == set(model.windows)
 
 
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=examples(120), deadline=None)
 @given(
     runs(),
     st.sampled_from(SHAPES),

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.sampling import examples
 from onceflow.decisions.clocks import (
     HOLD_MS_MAX,
     Followed,
@@ -220,7 +221,7 @@ PROGRESS = st.builds(
 )
 
 
-@settings(max_examples=100)
+@settings(max_examples=examples(100))
 @given(st.lists(st.tuples(PROGRESS, PROGRESS, st.integers(0, 9_000)), max_size=20))
 def test_no_clock_goes_back(epochs):
     task = Looked()

@@ -16,6 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.sampling import examples
 from onceflow_consensus.testing import linearizability
 from onceflow_consensus.testing.history import HistoryUnreadable, Op, OpResult, parse_history
 from onceflow_consensus.testing.linearizability import check_linearizability, judge
@@ -171,7 +172,7 @@ def tiny_histories(draw):
     return tuple(events)
 
 
-@settings(max_examples=250, deadline=None)
+@settings(max_examples=examples(250), deadline=None)
 @given(tiny_histories())
 def test_the_search_agrees_with_trying_every_order(events):
     operations = parse_history(history(*events))

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.sampling import examples
 from onceflow_consensus.testing.convergence import check_convergence, settled_reads
 from onceflow_consensus.testing.history import HistoryUnreadable, Op, OpResult, parse_history
 from onceflow_consensus.testing.session_guarantees import Guarantee, check_sessions
@@ -145,7 +146,7 @@ def tiny_sessions(draw):
     return operations
 
 
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=examples(500), deadline=None)
 @given(tiny_sessions())
 def test_circles_agree_with_trying_every_order_of_the_values(operations):
     history = parse_history(told(*operations))
