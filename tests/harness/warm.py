@@ -15,6 +15,7 @@ import select
 import signal
 import subprocess
 import sys
+import tempfile
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
@@ -22,7 +23,18 @@ from pathlib import Path
 
 from harness.waiting import until
 
-IMPORTED = ("faust.cli.faust", "onceflow.engine.adapter.worker", "onceflow.cli.meta_serve")
+IMPORTED = (
+    "faust.cli.faust",
+    "onceflow.engine.adapter.worker",
+    "onceflow.cli.meta_serve",
+    # A worker imports these later, when it creates its application and its sinks.
+    "faust.app",
+    "faust.assignor.partition_assignor",
+    "faust.tables.sets",
+    "faust.web.drivers.aiohttp",
+    "psycopg",
+    "pymysql",
+)
 
 PR_SET_PDEATHSIG = 1
 """From Linux's <sys/prctl.h>."""
@@ -36,7 +48,7 @@ def script(name):
 class Started:
     """A Python script that was started, with its arguments; it ends with the tests."""
 
-    def __init__(self, command, *, env, cwd, log, pid_file):
+    def __init__(self, command, *, env, cwd, log, pid_file, error_log=None):
         self._pid_file = pid_file
         self._code_file = pid_file.with_suffix(".code")
         request = {
@@ -44,6 +56,7 @@ class Started:
             "env": env,
             "cwd": str(cwd),
             "log": str(log),
+            "error_log": str(error_log or log),
             "pid_file": str(pid_file),
             "code_file": str(self._code_file),
         }
@@ -76,6 +89,29 @@ class Started:
         return self.returncode
 
 
+def run_script(command, *, env=None, cwd=None):
+    """Run a Python script in a fork, like ``subprocess.run`` with captured text output."""
+    with tempfile.TemporaryDirectory() as name:
+        stdout, stderr, pid_file = (Path(name, each) for each in ("stdout", "stderr", "script.pid"))
+        stdout.touch()
+        stderr.touch()
+        process = Started(
+            command,
+            env=dict(env or os.environ),
+            cwd=cwd or Path.cwd(),
+            log=stdout,
+            error_log=stderr,
+            pid_file=pid_file,
+        )
+        try:
+            process.wait(stderr.read_text)
+        finally:
+            # The forking process writes into the directory until the script has exited.
+            process.send_signal(signal.SIGKILL)
+            code = process.wait()
+        return subprocess.CompletedProcess(command, code, stdout.read_text(), stderr.read_text())
+
+
 @cache
 def nursery():
     """The process that forks; it ends when the tests close its input, however they end."""
@@ -101,8 +137,8 @@ def become(request, libc):
     os.setsid()
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    log = os.open(request["log"], os.O_WRONLY | os.O_APPEND)
-    for number, to in ((os.open(os.devnull, os.O_RDONLY), 0), (log, 1), (log, 2)):
+    log, errors = (os.open(request[key], os.O_WRONLY | os.O_APPEND) for key in ("log", "error_log"))
+    for number, to in ((os.open(os.devnull, os.O_RDONLY), 0), (log, 1), (errors, 2)):
         os.dup2(number, to)
     os.environ.clear()
     os.environ.update(request["env"])
@@ -149,7 +185,9 @@ def main():
 
 
 if __name__ == "__main__":
+    gc.disable()
     for module in IMPORTED:
         import_module(module)
     gc.freeze()
+    gc.enable()
     main()

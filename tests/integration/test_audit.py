@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import time
 
 import pytest
 
 from harness.operated_app import WorkedApp, operated_in
 from harness.waiting import until
-from harness.warm import script
+from harness.warm import run_script, script
 from onceflow.decisions.moments import decode
 from onceflow.demo import sabotage
 from onceflow.demo.names import PARTITIONS
@@ -85,8 +84,8 @@ class Shop(WorkedApp):
         command = [script("onceflow"), "audit", f"{self.module}:app", "-o", "json"]
         metrics = self.datadir.with_name("audited.prom")
         command += ["--metrics", str(metrics)]
-        done = subprocess.run(command, capture_output=True, check=False)
-        assert done.returncode in {0, 1}, done.stderr.decode()
+        done = run_script(command)
+        assert done.returncode in {0, 1}, done.stderr
         found = json.loads(done.stdout)
         assert (done.returncode, found["unsteady"]) == (bool(found["differences"]), [])
         assert found["rows"]["orders"] >= len(CUSTOMERS) - 1

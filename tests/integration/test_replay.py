@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import time
 import uuid
 
 import pytest
 
 from harness.app_workers import Program
-from harness.warm import script
+from harness.warm import run_script, script
 
 pytestmark = pytest.mark.kafka
 
@@ -72,13 +71,10 @@ class Shop:
     def run(self, *arguments, code=0):
         """Run a command; its output."""
         environ = {"BROKER": f"onceflow://{self.program.bootstrap}", "APP": self.app_id}
-        done = subprocess.run(
+        done = run_script(
             [script("onceflow"), *_with_app(arguments)],
             env={**os.environ, **environ},
             cwd=self.program.directory,
-            capture_output=True,
-            check=False,
-            text=True,
         )
         assert done.returncode == code, done.stdout + done.stderr
         return done.stdout
