@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import re
+import subprocess
+import sys
 from collections import Counter
 
 import pytest
 
-from side_by_side import CLOSING_LINE, FAILURE_LINE, counted, verdict
+from harness.tiers import REPOSITORY
+from side_by_side import CLOSING_LINE, FAILURE_LINE, cost_report, counted, parse_duration, verdict
 
 
 @pytest.mark.parametrize(
@@ -55,3 +59,38 @@ def test_any_failure_fails_and_so_does_a_run_without_tests(codes, passed, code):
 )
 def test_what_failed_is_named_again_at_the_end(line, is_failure):
     assert bool(FAILURE_LINE.match(line)) == is_failure
+
+
+def test_the_slowest_tests_of_all_processes_are_listed_before_the_cpu_time():
+    output = [
+        "9.50s call     tests/unit/test_x.py::test_y[a b]",
+        "0.10s teardown tests/unit/test_x.py::test_z",
+        "3 passed in 9.70s",
+        "12.04s setup    tests/integration/test_k.py::test_k",
+    ]
+    durations = [duration for line in output if (duration := parse_duration(line))]
+    *ranking, cpu_time = cost_report(durations, 2, 61.2)
+    assert ranking == [
+        "Slowest tests (elapsed time):",
+        "   12.0 s  tests/integration/test_k.py::test_k (setup)",
+        "    9.5 s  tests/unit/test_x.py::test_y[a b]",
+    ]
+    assert re.fullmatch(r"CPU time: \d+\.\d min; elapsed: 61 s", cpu_time)
+
+
+ORPHANING = """
+import resource, side_by_side, sys
+side_by_side.adopt_orphans()
+busy = "import os, time\\nif not os.fork():\\n    while time.process_time() < 0.3: pass"
+run = side_by_side.Run("busy", [sys.executable, "-c", busy + "\\nos._exit(3)"], sys.argv[1])
+side_by_side.ORPHANS_S = 600
+assert side_by_side.wait_for_all([run]) == [3]
+print(sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]))
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has child subreapers")
+def test_the_cpu_time_of_a_process_that_outlives_its_parent_is_counted(tmp_path):
+    command = [sys.executable, "-c", ORPHANING, str(tmp_path)]
+    done = subprocess.run(command, cwd=REPOSITORY / "tests", stdout=subprocess.PIPE, check=True)
+    assert float(done.stdout) >= 0.29
