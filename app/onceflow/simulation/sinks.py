@@ -115,6 +115,11 @@ class Database:
                 found.setdefault(branch, []).extend(rows)
         return found
 
+    def has_fenced(self, incarnation: Incarnation) -> bool:
+        """Return whether a sink has raised the marker row of a worker instance."""
+        rows = (each.markers.get(incarnation, _NO_MARKER) for each in self._tables.values())
+        return any(row.raised is Standing.RAISED for row in rows)
+
     @overload
     def sink(self, delivery: Literal["two_phase"], name: str | None = None) -> TwoPhaseSink: ...
     @overload

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from onceflow.decisions.ending import RunUntil
+from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import DataAtRisk, Unanswered
 from onceflow.operate.pausing import Pause, tell_workers
 from onceflow.operate.reset import ResetWish
@@ -97,6 +100,21 @@ class Operator:
             tell_workers(self._program.make_app(), agent, pause, "operator")
 
         self._simulation.run_command(command)
+
+    def run_until_end(self) -> None:
+        """Let the only worker read its input, close all windows and exit (``--until-end``)."""
+        [worker] = self._simulation.workers
+
+        async def finish(app: Any) -> None:
+            ending = runtime_of(app).ending
+            ending.until = RunUntil.CLOSED
+            await ending.reached()
+
+        self._simulation.wait_until(lambda: worker.runtime and worker.runtime.subscribed, STOP_S)
+        with suppress(WorkerUnavailable):  # The final checks report it if no worker continues.
+            worker.call(finish, STOP_S)
+            self._simulation.scheduler.count("program.bounded_run")
+        worker.stop()
 
     def add_commit(self, transaction: CommittedTransaction) -> None:
         """Note what an edit adds to a sum. Call this before the ledger has the transaction."""

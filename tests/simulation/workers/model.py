@@ -80,6 +80,8 @@ class Step(StrEnum):
     SLOW_SESSION = auto()
     SLIDING = auto()
     CHAINED = auto()
+    DOWNSTREAM = auto()
+    """A tumbling window whose results pass through a topic into a second window."""
     AGGREGATE = auto()
     HOPPING_AGGREGATE = auto()
     SESSION_AGGREGATE = auto()
@@ -260,6 +262,7 @@ class Plan:
         idle_after_s: the idle timeout, by which the last windows close. Without one, a sentinel
             record with a much later event time ends each partition.
         history_s: how long the versioned table keeps replaced values.
+        is_bounded: whether the only worker closes all windows at the end, as ``--until-end`` does.
         cleanups_s: when the brokers apply retention and compaction.
     """
 
@@ -278,6 +281,7 @@ class Plan:
     callback_failure_share: float = 0.0
     idle_after_s: int | None = None
     history_s: int = 86_400
+    is_bounded: bool = False
     queries: tuple[Query, ...] = ()
     pause: AgentPause | None = None
     state_edit: StateEdit | None = None

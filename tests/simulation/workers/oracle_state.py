@@ -58,6 +58,8 @@ def check_stores(ledger: Ledger, processed: Processed, stores: Stores) -> Iterat
         for table, writes in table_writes(processed, step).items():
             for problem in check_table(ledger, step, table, writes, unchecked.pop(table)):
                 yield Problem(f"store of {problem.kind}", problem.detail)
+    for table in plan.tables_of(Step.DOWNSTREAM):
+        del unchecked[f"{table}_total"]  # Nothing closes its last window.
     for table, expected in _followed_tables(plan).items():
         if table in unchecked:
             found = {key: value["id"] for key, value in unchecked.pop(table).items()}

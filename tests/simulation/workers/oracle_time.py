@@ -30,7 +30,8 @@ from simulation.workers.oracle import Processed, compare, table_writes, tag_of
 
 WINDOW_MS, GAP_MS = WINDOW_S * 1000, SESSION_GAP_S * 1000
 SESSIONS = (Step.SESSION, Step.SLOW_SESSION, Step.CHAINED)
-WITH_LATE_TOPIC = (Step.TUMBLING, Step.HOPPING, Step.SLIDING, *SESSIONS, *AGGREGATES)
+FIXED_WINDOWS = (Step.TUMBLING, Step.HOPPING, Step.DOWNSTREAM)
+WITH_LATE_TOPIC = (*FIXED_WINDOWS, Step.SLIDING, *SESSIONS, *AGGREGATES)
 
 Writes = dict[str, Delivery]
 """The records that have been written to a table, by tag."""
@@ -49,6 +50,8 @@ def check_event_time(
             yield from _check_windows(ledger, step, table, writes, on_time)
     for table, writes in table_writes(processed, Step.EXPIRING).items():
         yield from _check_expiring(ledger, table, writes, stores[table])
+    for table in ledger.plan.tables_of(Step.DOWNSTREAM):
+        yield from _check_downstream(ledger, table, stores[f"{table}_total"])
     for agent, deliveries in processed.items():
         yield from _check_timers(ledger, agent, deliveries)
         if agent.source not in JOIN_SOURCES:
@@ -71,7 +74,7 @@ def check_lateness(ledger: Ledger, table: str) -> Iterator[Problem]:
 def _check_windows(
     ledger: Ledger, step: Step, table: str, writes: Writes, on_time: Writes
 ) -> Iterator[Problem]:
-    if step in (Step.TUMBLING, Step.HOPPING):
+    if step in FIXED_WINDOWS:
         closed = _closed(ledger, table)
         found = [(key, start_ms, tag) for key, start_ms, _, tags in closed for tag in tags]
         yield from compare(step, found, _window_members(ledger, step, table, writes))
@@ -122,6 +125,13 @@ def _check_expiring(
     windows += [(key, round(start_s * 1000), tags) for (key, (start_s, _)), tags in store.items()]
     found = [(key, start_ms, tag) for key, start_ms, tags in windows for tag in tags]
     yield from compare("expiring", found, _window_members(ledger, Step.EXPIRING, table, writes))
+
+
+def _check_downstream(ledger: Ledger, table: str, store: dict[Any, Any]) -> Iterator[Problem]:
+    """Check that no result was late for the second table, whose last window may still be open."""
+    totals = [*(tags for *_, tags in _closed(ledger, f"{table}_total")), *store.values()]
+    results = [tag for *_, tags in _closed(ledger, table) for tag in tags]
+    yield from compare("downstream window", [tag for tags in totals for tag in tags], results)
 
 
 def _check_sessions(ledger: Ledger, step: Step, table: str, on_time: Writes) -> Iterator[Problem]:

@@ -15,6 +15,7 @@ from simulation.workers.model import (
     AGGREGATES,
     AHEAD_STYLES,
     ALWAYS,
+    DEADLINES,
     DIRECT_SOURCES,
     JOIN_SOURCES,
     KEYS,
@@ -106,7 +107,7 @@ def draw_plan(seed: int) -> Plan:
     )
     if rng.random() < 0.2 and _has_only_own_readers(plan):
         plan = replace(plan, settings=plan.settings | {"on_error": "skip"})
-    return _with_state_access(rng, plan, duration_s)
+    return _with_downstream_window(rng, _with_state_access(rng, plan, duration_s))
 
 
 def _draw_settings(rng: Random) -> dict[str, int | str]:
@@ -264,6 +265,20 @@ def _with_failures(rng: Random, plan: Plan, agent: Agent, features: set[str]) ->
             times = ALWAYS
         failures.append(Failure(record, str(rng.choice(places)), error, times))
     return replace(agent, failures=tuple(failures))
+
+
+def _with_downstream_window(rng: Random, plan: Plan) -> Plan:
+    """Return a plan that may have two chained windows, and that may end as a bounded run."""
+    first, *others = plan.agents
+    # Results may be late after an idle timeout, or if the engine has to assume a cycle.
+    is_promised = plan.idle_after_s is None and Step.CURRENT_EVENT not in plan.steps
+    can_have_windows = _has_only_own_readers(plan) and first.style not in LIST_STYLES
+    if not (is_promised and can_have_windows and rng.random() < 0.3):
+        return plan
+    first = replace(first, steps=(*first.steps, Step.DOWNSTREAM))
+    # The oracle would take the deadlines that fire at the end for early ones.
+    can_be_bounded = plan.workers == 1 and plan.steps.isdisjoint(DEADLINES)
+    return replace(plan, agents=(first, *others), callback_s=0.06, is_bounded=can_be_bounded)
 
 
 def _with_state_access(rng: Random, plan: Plan, duration_s: float) -> Plan:

@@ -16,11 +16,12 @@ import onceflow
 from onceflow.simulation.runner import run_directory
 from onceflow.simulation.simulation import Simulation
 from simulation.workers.coverage import PAIR_WINDOW_S, RARE_PATHS
+from simulation.workers.directed import SCENARIOS
 from simulation.workers.plan import Plan, draw_plan
 
 
 def run_request(request: dict) -> dict:
-    """Run the plan of a seed, or the given plan with the timing of that seed."""
+    """Run the plan of a seed; or a given plan or directed scenario, with the seed's timing."""
     seed = request["seed"]
     plan = msgspec.convert(request["plan"], Plan) if request.get("plan") else draw_plan(seed)
     started_s = time.process_time()
@@ -29,7 +30,8 @@ def run_request(request: dict) -> dict:
         pairs = record_pairs(simulation)
         if request.get("is_verbose"):
             print_events(simulation)
-        simulation.run(partial(run_plan, plan, simulation))
+        scenario = SCENARIOS[name] if (name := request.get("scenario")) else partial(run_plan, plan)
+        simulation.run(partial(scenario, simulation))
     return {
         "problems": simulation.problems[:20],
         "digest": simulation.digest,

@@ -19,6 +19,7 @@ from simulation.workers.model import APP_ID, Plan, Record, Sink, Source
 from simulation.workers.oracle_joins import check_joins, joined_records
 from simulation.workers.oracle_time import check_event_time
 from simulation.workers.program import Program
+from simulation.workers.protocol import ProtocolChecker
 
 FIRST_ASSIGNMENT_S = 20
 PROGRESS_S = 150
@@ -28,6 +29,8 @@ SILENCE_S = 60
 """After so long without input or a commit, wrong results are final: all sessions have expired."""
 QUIET_S = 0.25
 """How long no transaction must have committed before the results are compared."""
+
+_OWN_TOPICS = ("-repartition", "-pairs", "-results")
 
 
 def run_plan(plan: Plan, simulation: Simulation) -> None:
@@ -74,6 +77,9 @@ class _Run:
             for record in plan.records:
                 if record.at_s >= edit_s:
                     inputs.append(simulation.kafka, record)
+        if plan.is_bounded:
+            self._operator.run_until_end()
+        if plan.state_edit or plan.is_bounded:
             self._end_input()
         self._await_results()
         for feature in features_of(plan, self._ledger, self._program.service):
@@ -88,6 +94,11 @@ class _Run:
             if record.at_s == 0:
                 inputs.append(simulation.kafka, record)
         simulation.kafka.on_commit.append(self._check_commit)
+        database, is_undisturbed = (
+            self._databases.get(Sink.TWO_PHASE),
+            not (plan.faults or plan.pause),
+        )
+        ProtocolChecker(simulation, database, is_undisturbed=is_undisturbed).start()
         simulation.on_log.append(self._ledger.add_log)
         simulation.is_expected_exit = self._is_expected_exit
         for number in range(plan.workers):
@@ -104,7 +115,7 @@ class _Run:
             if (delay_s := self._start_s + record.at_s - simulation.scheduler.now) > 0:
                 simulation.sleep(delay_s)
             inputs.append(simulation.kafka, record)
-        if self._plan.state_edit is None:
+        if self._plan.state_edit is None and not self._plan.is_bounded:
             self._end_input()
 
     def _end_input(self) -> None:
@@ -165,7 +176,7 @@ class _Run:
 
     def _lag(self) -> int:
         kafka = self._simulation.kafka
-        internal = [name for name in kafka.topics() if name.endswith(("-repartition", "-pairs"))]
+        internal = [name for name in kafka.topics() if name.endswith(_OWN_TOPICS)]
         return kafka.lag(APP_ID, [*self._plan.topics, *internal])
 
     def _waiting(self) -> str:

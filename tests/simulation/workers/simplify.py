@@ -24,6 +24,7 @@ SIMPLEST_VALUES = {
     "table_join": None,
     "pause": None,
     "state_edit": None,
+    "is_bounded": False,
     "queries": (),
     "cleanups_s": (),
     "partitions": 1,

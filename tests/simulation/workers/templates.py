@@ -94,6 +94,26 @@ async def fire_{table}(tag, key):{fee}
     Step.SLIDING: """\
 {table} = app.Table("{table}", default=str, late="late-{table}")
 {table} = {table}.sliding({size}, merge=operator.add, grace={grace})""",
+    Step.DOWNSTREAM: """
+{table}_results = app.topic("{table}-results", key_type=str, value_serializer="json")
+
+async def close_{table}(key, tags):
+    await out.send(key=key[0], value=["closed", "{table}", key[1], tags])
+    await {table}_results.send(key="all", value=tags)
+    await service.finish_callback(f"{table} {{key}}")
+
+async def close_{table}_total(key, tags):
+    await out.send(key=key[0], value=["closed", "{table}_total", key[1], tags])
+
+{table} = app.Table("{table}", default=list, on_window_close=close_{table}, late="late-{table}")
+{table} = {table}.tumbling({size}, grace={grace})
+{table}_total = app.Table("{table}_total", default=list, on_window_close=close_{table}_total)
+{table}_total = {table}_total.tumbling({size}, grace=0)
+
+@app.agent({table}_results, name="{table}_total", on_error="retry")
+async def add_up_{table}(stream):
+    async for tags in stream:
+        {table}_total["all"] += tags""",
     Step.CHAINED: """
 async def close_{table}(key, tags):
     await out.send(key=key[0], value=["closed", "{table}", key[1], tags])
@@ -136,7 +156,8 @@ await out.send(key=item.key, value=["send_headers", item.tag], headers={{"name":
 async def send_later():
     await service.sleep(item.tag)
     await out.send(key=item.key, value=["task", item.tag])
-await asyncio.create_task(send_later())""",
+task = asyncio.create_task(send_later())
+await (asyncio.shield(task) if item.weight % 2 else task)  # a shielded task outlives an abort""",
     Step.ROW: "yield service.row(item)",
     Step.SLEEP: "await service.sleep(item.tag)",
     Step.FALLBACK: """\
@@ -172,6 +193,7 @@ await service.sleep(item.tag)
     Step.HOPPING: "{table}[item.key] += [item.tag]",
     Step.EXPIRING: "{table}[item.key] += [item.tag]",
     Step.SESSION: "{table}[item.key] += [item.tag]",
+    Step.DOWNSTREAM: "{table}[item.key] += [item.tag]",
     Step.CHAINED: "{table}[item.key] += [item.tag]",
     Step.SLOW_SESSION: """\
 tags = {table}[item.key].value()

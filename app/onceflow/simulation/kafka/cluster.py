@@ -119,6 +119,10 @@ class Cluster:
         """Return whether any transaction is ongoing, or still lacks a control record."""
         return self._broker.transactions.has_open_transactions()
 
+    def producer_epoch(self, transactional_id: str) -> int:
+        """Return the current epoch of a transactional id; it grows whenever the id is fenced."""
+        return self._broker.transactions.producer_epoch(transactional_id)
+
     def clean_logs(self) -> None:
         """Apply retention and compaction now, as each topic's settings ask for."""
         now_ms = self._broker.now_ms

@@ -85,6 +85,11 @@ class TransactionCoordinator:
         """Return whether any transaction is ongoing, or still lacks a control record."""
         return any(each.state is not _State.IDLE for each in self._transactions.values())
 
+    def producer_epoch(self, transactional_id: str) -> int:
+        """Return the current epoch of a transactional id that has been initialized."""
+        _, number = self._transactions[transactional_id].producer
+        return number
+
     def init_producer(
         self, transactional_id: str, timeout_ms: int, current: ProducerEpoch | None
     ) -> ProducerEpoch:

@@ -1,0 +1,293 @@
+"""Scripted scenarios for interleavings of the commit protocol that drawn faults almost never reach.
+
+Each runs one small program on real workers. The seed varies only the timing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import onceflow
+from onceflow.decisions import branches
+from onceflow.decisions.crash_points import CrashPoint
+from onceflow.engine.delivery.branch_resolution import scan_branches
+from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.ids import BranchId, CommitEpoch, Incarnation
+from onceflow.limits import COMMIT_S_MAX
+from onceflow.simulation.kafka import Fate
+from onceflow.simulation.simulation import Simulation
+from onceflow.simulation.sinks import Database, TwoPhaseSink
+from onceflow.simulation.worker import Worker, WorkerUnavailable
+from simulation.workers.model import APP_ID
+from simulation.workers.oracle import compare
+from simulation.workers.protocol import ProtocolChecker
+
+SESSION_S = 6
+EXPIRY_S = SESSION_S + 4
+"""The time after which other workers have the partitions of one that is cut off."""
+PATIENCE_S = 100
+
+
+class Script:
+    """A program that copies numbers to a topic and to a two-phase sink, and steps to disturb it."""
+
+    def __init__(self, simulation: Simulation, partitions: int = 1) -> None:
+        self.simulation = simulation
+        self.network = simulation.kafka.network
+        self.database = Database(simulation.scheduler)
+        self._partitions = partitions
+        self._numbers: list[int] = []
+        self._sinks: list[TwoPhaseSink] = []
+        for topic in ("a", "out"):
+            simulation.kafka.create_topic(topic, partitions)
+        ProtocolChecker(simulation, self.database).start()
+        simulation.is_expected_exit = lambda ended: "has to start again" in str(ended.error)
+
+    def _make_app(self) -> Any:
+        app = onceflow.App(
+            APP_ID, topic_partitions=self._partitions, session_timeout_ms=SESSION_S * 1000
+        )
+        out = app.topic("out", value_serializer="json")
+        self._sinks.append(self.database.sink("two_phase"))
+
+        @app.agent(app.topic("a", value_serializer="json"), sink=self._sinks[-1:])
+        async def copy(stream):
+            async for number in stream:
+                await out.send(value=number)
+                await asyncio.sleep(0.05)  # The transaction stays open for a while.
+                if number > 0:
+                    yield {"number": number}
+
+        return app
+
+    def start_worker(self) -> Worker:
+        worker = self.simulation.add_worker(self._make_app)
+        worker.start()
+        return worker
+
+    def start_group(self, size: int) -> list[Worker]:
+        """Start workers, and return them when each partition has had a row committed."""
+        workers = [self.start_worker() for _ in range(size)]
+        self.simulation.sleep(2)
+        self.append()
+        self.wait(self._is_done)
+        return workers
+
+    def append(self, sign: int = 1) -> None:
+        """Append a number to each partition. Negative numbers have no row."""
+        for partition in range(self._partitions):
+            self._numbers.append(number := sign * (len(self._numbers) + 1))
+            self.simulation.kafka.append("a", None, b"%d" % number, partition=partition)
+
+    def wait(self, condition: Callable[[], object]) -> None:
+        if not self.simulation.wait_until(condition, PATIENCE_S):
+            self.simulation.report("stalled", f"{condition.__qualname__} never became true")
+
+    def once(self, point: CrashPoint, action: Callable[[Worker], object]) -> list[Worker]:
+        """Run an action on the next thread that reaches a point; the list then gets its worker."""
+        simulation, reached = self.simulation, []
+
+        def on_reach(name: str) -> None:
+            if name == point and not reached:
+                current = simulation.scheduler.current
+                reached.extend(each for each in simulation.workers if each.process is current)
+                action(reached[0])
+
+        simulation.environment.on_reach.append(on_reach)
+        return reached
+
+    def prepare_late(self, incarnation: Incarnation) -> Callable[[], None]:
+        """Let the PREPARE of an aborted epoch arrive now; return a function that removes it."""
+        sink, branch = self._sinks[0], BranchId(incarnation, CommitEpoch(1))
+        sink.prepare(branch, [sink.encode({"number": 0})])
+        return partial(sink.roll_back, branch)
+
+    def lose_prepared(self) -> None:
+        """Roll back all prepared transactions, as a failover of the database might."""
+        for branch in self.database.prepared:
+            self._sinks[0].roll_back(branch)
+
+    def finish(self) -> None:
+        """Append more numbers, and check that each number has its effects exactly once."""
+        self.append()
+        self.wait(self._is_done)
+        sent = [int(each.value) for each in self.simulation.kafka.records("out")]
+        rows = [row["number"] for row in self.database.rows]
+        for problem in (
+            *compare("send", sent, self._numbers),
+            *compare("two_phase sink", rows, [each for each in self._numbers if each > 0]),
+        ):
+            self.simulation.report(*problem)
+
+    def has_read_all(self) -> bool:
+        return not self.simulation.kafka.lag(APP_ID, ["a"])
+
+    def _is_done(self) -> bool:
+        return bool(self.simulation.problems) or (
+            self.has_read_all() and not self.database.prepared
+        )
+
+
+def late_duplicate_commit(simulation: Simulation) -> None:
+    """A duplicate of EndTxn arrives while later transactions are open."""
+    script = Script(simulation)
+    [worker] = script.start_group(1)
+    script.network.disturb_next(worker.process, "EndTxn", Fate.REQUEST_LATE)
+    script.network.lateness_s = (0.4, 0.5, 0.6, 0.7)
+    for _ in range(20):
+        script.append()
+        simulation.sleep(0.04)
+    script.finish()
+
+
+def unknown_outcome(simulation: Simulation) -> None:
+    """A commit times out. Its EndTxn arrives just before the worker fences itself, or too late."""
+    script = Script(simulation)
+    [worker] = script.start_group(1)
+    script.network.lateness_s = (COMMIT_S_MAX + 0.4, 2 * COMMIT_S_MAX)
+    for fate in (Fate.REQUEST_LATE, *[Fate.REQUEST_LOST] * 160):  # all retries within the timeout
+        script.network.disturb_next(worker.process, "EndTxn", fate)
+    for _ in range(12):
+        script.network.disturb_next(worker.process, "InitProducerId", Fate.REQUEST_LOST)
+    script.append()
+    simulation.sleep(COMMIT_S_MAX + 1)
+    script.finish()
+
+
+def zombie_sends_claim(simulation: Simulation) -> None:
+    """A worker that no marker names loses its partition, rejoins, and then sends its claim."""
+    script = Script(simulation)
+
+    def stall(zombie: Worker) -> None:
+        script.network.isolate(zombie.process)
+        script.start_worker()
+        script.append()
+        script.wait(script.has_read_all)
+        script.network.heal(zombie.process)
+        simulation.sleep(EXPIRY_S)
+
+    script.once(CrashPoint.BEFORE_SEND_OFFSETS, stall)
+    script.start_worker()
+    simulation.sleep(3 * EXPIRY_S)
+    script.finish()
+
+
+def zombie_commits_claim(simulation: Simulation) -> None:
+    """A worker that no marker names commits its claim while the next owner is taking over."""
+    script = Script(simulation)
+    paused = script.once(CrashPoint.BEFORE_COMMIT, Worker.pause)
+    zombie = script.start_worker()
+    script.wait(lambda: paused)
+    committed = simulation.scheduler.event()
+    simulation.kafka.on_commit.append(lambda _: committed.set())
+    script.once(CrashPoint.BEFORE_CLAIM, lambda _: (zombie.resume(), committed.wait(1)))
+    script.start_worker()
+    simulation.sleep(EXPIRY_S)
+    zombie.resume()
+    script.finish()
+
+
+def partition_lost(simulation: Simulation) -> None:
+    """A worker that has written to the sink is cut off until another has its partition."""
+    script = Script(simulation, partitions=2)
+    worker, _ = script.start_group(2)
+    script.network.isolate(process := worker.process)
+    simulation.sleep(EXPIRY_S)
+    script.network.heal(process)
+    simulation.sleep(EXPIRY_S)
+    script.finish()
+
+
+def kill_with_unfinished_rows(simulation: Simulation) -> None:
+    """A worker commits an epoch without rows while the sink is down, and is then killed."""
+    script = Script(simulation, partitions=2)
+    [worker] = script.start_group(1)
+    script.once(CrashPoint.BEFORE_FINISH, lambda _: setattr(script.database, "is_available", False))
+    for sign in (1, -1):
+        script.append(sign)
+        simulation.sleep(0.5)
+    worker.kill()
+    script.database.is_available = True
+    script.finish()
+
+
+def sink_loses_rows(simulation: Simulation) -> None:
+    """The database loses a prepared transaction. Its worker and the next one must both exit."""
+    script = Script(simulation)
+    [worker] = script.start_group(1)
+    simulation.is_expected_exit = lambda ended: ended.code == 4
+    script.once(CrashPoint.BEFORE_FINISH, lambda _: script.lose_prepared())
+    script.append()
+    if not simulation.wait_until(lambda: len(worker.exits) > 1, 2 * EXPIRY_S):
+        simulation.report("two_phase sink: rows lost silently", str(worker.exits))
+
+
+def scan_finds_orphan(simulation: Simulation) -> None:
+    """The PREPARE of a worker instance that no marker names arrives after all takeovers."""
+    script = Script(simulation)
+    script.start_group(1)
+    script.prepare_late(Incarnation("departed0000"))
+    script.finish()
+
+
+def scan_during_commit(simulation: Simulation) -> None:
+    """A worker scans the sink while another has prepared an epoch, but not yet committed it."""
+    script = Script(simulation, partitions=2)
+    workers = script.start_group(2)
+
+    def scan(owner: Worker) -> None:
+        [other] = [each for each in workers if each is not owner]
+        other.call(lambda app: scan_branches(runtime_of(app).branches), PATIENCE_S)
+
+    script.once(CrashPoint.AFTER_PREPARE, scan)
+    script.finish()
+
+
+def scan_during_claim(simulation: Simulation) -> None:
+    """A scan fences a worker without partitions, which then claims one and prepares an epoch."""
+    script = Script(simulation)
+    owner, claimer, scanner = sorted(
+        script.start_group(3), key=lambda each: not each.runtime.membership.assigned
+    )
+    remove_late_branch = script.prepare_late(claimer.runtime.incarnation)
+    fenced, scanned = simulation.scheduler.event(), simulation.scheduler.event()
+    prepared = script.once(CrashPoint.AFTER_PREPARE, lambda _: scanned.wait(3))
+
+    async def scan(app: Any) -> None:
+        runtime = runtime_of(app)
+        steps = branches.scan_branches(runtime.incarnation)
+        effect = next(steps)
+        while not isinstance(effect, branches.ScanEnded):
+            answer = await runtime.branches.perform(effect)
+            if isinstance(effect, branches.FenceIncarnations):
+                fenced.set()
+                while not prepared:  # noqa: ASYNC110 - another process sets it
+                    await asyncio.sleep(0.05)
+            effect = steps.send(answer)
+
+    def run_scan() -> None:
+        with suppress(WorkerUnavailable):
+            scanner.call(scan, PATIENCE_S)
+        scanned.set()
+
+    simulation.spawn(run_scan, "scan")
+    script.wait(fenced.is_set)
+    remove_late_branch()
+    owner.restart_s = None
+    owner.stop()
+    simulation.sleep(0.5)
+    script.finish()
+
+
+SCENARIOS = {
+    each.__name__: each
+    for each in (
+        *(late_duplicate_commit, unknown_outcome, zombie_sends_claim, zombie_commits_claim),
+        *(partition_lost, kill_with_unfinished_rows, sink_loses_rows),
+        *(scan_finds_orphan, scan_during_commit, scan_during_claim),
+    )
+}
