@@ -1,0 +1,81 @@
+"""Known faults that the simulation must find: make sim ENGINE=workers ARGS=--mutations.
+
+A sweep that passes proves something only if it would have failed with a fault in the engine. So
+each mutation puts one fault into the source code while a subprocess imports it, and `hunt` sweeps
+until a seed fails. The files on disk never change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing
+from itertools import count
+from typing import NamedTuple
+
+from simulation.workers.mutations import past_faults, protocol_variants
+from simulation.workers.sweep import Outcome, run_requests
+
+MUTATIONS = {each.name: each for each in (*past_faults.MUTATIONS, *protocol_variants.MUTATIONS)}
+
+VARIABLE = "ONCEFLOW_MUTATION"
+"""The environment variable that names the mutation of a subprocess."""
+
+HUNT_S = 300.0
+"""The CPU time within which a sweep must find a mutation. Unlike elapsed time, it hardly depends
+on what else the machine does."""
+
+_CRASH_S = 5.0
+"""What a run that crashed counts for, because it reports no CPU time."""
+
+
+class Search(NamedTuple):
+    """The result of a sweep for one mutation. `failure` is None if the mutation was not found."""
+
+    failure: Outcome | None
+    seeds: int
+    cpu_s: float
+
+
+def subprocess_options(name: str) -> dict:
+    """Return the arguments with which `run_seeds` simulates a mutated engine."""
+    _check_known([name])
+    return {"target": f"{__name__}.mutated:run_request", "variables": {VARIABLE: name}}
+
+
+def search(name: str, first_seed: int = 0, jobs: int = 1, limit_s: float = HUNT_S) -> Search:
+    """Sweep until a seed fails with a mutation and passes without it."""
+    options, scenario = subprocess_options(name), MUTATIONS[name].scenario
+    requests = ({"seed": seed, "scenario": scenario} for seed in count(first_seed))
+    seeds, cpu_s = 0, 0.0
+    with closing(run_requests(requests, jobs=jobs, **options)) as outcomes:
+        for outcome in outcomes:
+            seeds, cpu_s = seeds + 1, cpu_s + (outcome.cpu_s or _CRASH_S)
+            if outcome.problems and _passes_unchanged(outcome.seed, scenario):
+                return Search(outcome, seeds, cpu_s)
+            if cpu_s > limit_s:
+                break
+    return Search(None, seeds, cpu_s)
+
+
+def hunt(names: Sequence[str], first_seed: int, jobs: int) -> bool:
+    """Search for the named mutations, or for all. Print a table; return whether all are found."""
+    _check_known(names)
+    width, missed = max(map(len, MUTATIONS)), 0
+    print(f"{'mutation':<{width}}    seed  tried  CPU-s  problem", flush=True)
+    for name in names or MUTATIONS:
+        failure, seeds, cpu_s = search(name, first_seed, jobs)
+        seed, kind = (failure.seed, failure.problems[0][0]) if failure else ("", "NOT FOUND")
+        where = f" (scenario {scenario})" if (scenario := MUTATIONS[name].scenario) else ""
+        print(f"{name:<{width}} {seed:>7} {seeds:>6} {cpu_s:>6.0f}  {kind}{where}", flush=True)
+        missed += failure is None
+    return not missed
+
+
+def _passes_unchanged(seed: int, scenario: str) -> bool:
+    [outcome] = run_requests([{"seed": seed, "scenario": scenario}])
+    return not outcome.problems
+
+
+def _check_known(names: Sequence[str]) -> None:
+    if unknown := [name for name in names if name not in MUTATIONS]:
+        raise SystemExit(f"Unknown mutation {unknown[0]}. Choose from: {', '.join(MUTATIONS)}")

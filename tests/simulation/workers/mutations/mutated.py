@@ -1,0 +1,9 @@
+"""Takes the place of `simulation.workers.run` in the subprocesses that run a mutated engine."""
+
+import importlib
+import os
+
+from simulation.workers.mutations import MUTATIONS, VARIABLE
+
+MUTATIONS[os.environ[VARIABLE]].install()
+run_request = importlib.import_module("simulation.workers.run").run_request

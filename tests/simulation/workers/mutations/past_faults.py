@@ -1,0 +1,150 @@
+"""Faults that released versions had. Most of these mutations revert the fix."""
+
+from __future__ import annotations
+
+from simulation.workers.mutations import carry_over
+from simulation.workers.mutations.carry_over import CARRY_OVER, DRIVER, GATE
+from simulation.workers.mutations.source import Edit, Mutation
+
+_RETRIES_COUNT_AS_CRASHES = Edit(
+    "decisions.failures",
+    "may_kill = _ANY_AGENT in suspect.attempts and",
+    "may_kill = suspect.records == 1 and",
+)
+
+_CARRIED_RECORDS = (
+    Mutation(
+        "row-before-await",
+        "A record that has yielded a row is carried over, so its row is committed twice.",
+        *CARRY_OVER,
+        carry_over.ROWS_ARE_NO_EFFECT,
+    ),
+    Mutation(
+        "timeout-during-commit",
+        "An agent times out during a commit. The dead letter of its carried record is rejected, "
+        "and the record is finished anyway.",
+        *CARRY_OVER,
+        carry_over.CANCELLED_AGENT_RUNS,
+        Edit(
+            "engine.records.sender",
+            "            admit_effect(self.gate, None, SEND, topic)\n",
+            "            if self.gate.is_committing:\n                return False\n",
+        ),
+    ),
+    Mutation(
+        "fallback-during-commit",
+        "An agent catches a timeout during a commit. The next effect of its carried record is "
+        "rejected, and the worker exits.",
+        *CARRY_OVER,
+        carry_over.CANCELLED_AGENT_RUNS,
+        carry_over.REJECTED_EFFECT_IS_FATAL,
+    ),
+    Mutation(
+        "slow-group-by-key",
+        "The key function of group_by() returns during a commit. Forwarding its carried record is "
+        "rejected, and the worker exits.",
+        *CARRY_OVER,
+        carry_over.FORWARDER_RUNS,
+        carry_over.REJECTED_EFFECT_IS_FATAL,
+    ),
+    Mutation(
+        "timer-inside-record",
+        "A callback runs between the read and the write of a carried record; an update is lost.",
+        *CARRY_OVER,
+        carry_over.CALLBACKS_RUN,
+    ),
+)
+
+_FAILING_RECORDS = (
+    Mutation(
+        "stop-counts-as-crash",
+        'After on_error="stop", the corrected agent never gets the record.',
+        _RETRIES_COUNT_AS_CRASHES,
+        Edit(
+            "decisions.commit_epoch",
+            "self._stop_for_record(self._stop_message)",
+            "self._fail(self._stop_message, exit_code=1)",
+        ),
+    ),
+    Mutation(
+        "kill-during-retry",
+        "A kill during one agent's isolated retry dead-letters the record for another agent.",
+        _RETRIES_COUNT_AS_CRASHES,
+    ),
+    Mutation(
+        "filter-before-take",
+        "The current record of filter().take() is a filtered one, so the agent's effects fail.",
+        Edit("engine.adapter.take", "current_event_ref.set(RecordRef(events[-1]))", "pass"),
+    ),
+    Mutation(
+        "shared-sink-blames-other-agent",
+        "A sink that two agents share rejects a row without naming it; the last agent is blamed.",
+        Edit("engine.delivery.two_phase", "if not refused and (own :=", "if False and (own :="),
+    ),
+    Mutation(
+        "retry-of-overtaken-record",
+        "With concurrency above 1, an epoch ends before a record that awaits its retry, but has "
+        "the effects of later records.",
+        Edit(
+            "engine.records.ending_here",
+            "and not is_overtaken(record.channel.cursor, partition, record.offset)",
+            "",
+        ),
+    ),
+    Mutation(
+        "overtaken-batch-given-back",
+        "With concurrency above 1, an epoch ends before the rest of a failed batch, but has the "
+        "effects of later records.",
+        Edit("engine.records.ending_here", "is_alone and is_last and", "is_alone and"),
+    ),
+    Mutation(
+        "dead-letter-ahead-of-take",
+        "A dead letter is committed before the records that take() has collected, and so without "
+        "its offset.",
+        Edit(GATE, "        self.taken[batch.partition] = batch.next_offset\n", ""),
+    ),
+)
+
+_EVENT_TIME = (
+    Mutation(
+        "timers-only-at-commits",
+        "In a backlog, a later record cancels a timer that was already due.",
+        Edit("engine.runtime.runtime", "punctuator if punctuator.is_needed else None", "None"),
+    ),
+    Mutation(
+        "due-windows-wait",
+        "Windows that an epoch had no time for wait for the idle interval.",
+        Edit(
+            "engine.commit.open_epoch",
+            "return not context.stands_still and (",
+            "return False and (",
+        ),
+        Edit(DRIVER, "or any(task.has_marked_due for task in self.work.tasks.open.values())", ""),
+    ),
+    Mutation(
+        "chained-windows-late",
+        "A downstream window closes while the upstream table still has results for it.",
+        Edit("decisions.followed", "if look.has_due_left:", "if False:"),
+    ),
+    Mutation(
+        "chained-windows-late-at-end",
+        "A bounded run closes a downstream window together with the last upstream windows.",
+        Edit("engine.runtime.ending", "if not chained.exist or not awaited:", "if True:"),
+    ),
+    Mutation(
+        "empty-expiring-table",
+        "After an abort has emptied a table with expires=, the worker commits endlessly.",
+        Edit("engine.event_time.closing", "part.expiry.backlog = False", "pass"),
+    ),
+)
+
+_STRONG_READ = Mutation(
+    "strong-read-metadata",
+    "A strong read commits offset metadata that is not a commit marker, on which workers exit.",
+    Edit("kafka.offsets", "None, marker.encode()", "None, token_hex(8)"),
+    Edit("kafka.offsets", " if p.topic != group + POSITIONS_SUFFIX", ""),
+    Edit("engine.runtime.witnesses", "if self._is_internal_allowed:", "if False:"),
+    Edit("engine.runtime.witnesses", "if witness is not None and", "if False and"),
+)
+
+MUTATIONS = (*_CARRIED_RECORDS, *_FAILING_RECORDS, *_EVENT_TIME, _STRONG_READ)

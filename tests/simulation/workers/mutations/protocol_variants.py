@@ -1,0 +1,256 @@
+"""Broken variants of the commit protocol. Each omits one rule that exactly-once depends on."""
+
+from __future__ import annotations
+
+from simulation.workers.mutations.source import Edit, Mutation
+
+EPOCHS = "decisions.commit_epoch"
+BRANCHES = "decisions.branches"
+OWN_BRANCH = "decisions.epoch_branches"
+DRIVER = "engine.commit.epoch_driver"
+JOBS = "engine.commit.transaction_jobs"
+TWO_PHASE = "engine.delivery.two_phase"
+RESOLUTION = "engine.delivery.branch_resolution"
+
+_UNKNOWN = "    return ev.Outcome.UNKNOWN\n"
+_OFFSETS = "[(p, at.offset, at.metadata) for p, at in effect.offsets.items()]"
+_NO_SCAN = Edit(RESOLUTION, "        await scan_branches(steps)\n", "")
+
+_TRANSACTIONS = (
+    Mutation(
+        "no-fencing",
+        "A new owner does not fence the previous one.",
+        Edit(RESOLUTION, "await asyncio.gather(*map(self._fence_id, ids))", "pass"),
+    ),
+    Mutation(
+        "fresh-group-metadata",
+        "A transaction carries the consumer's current group metadata, not that of its assignment.",
+        Edit(
+            "kafka.poll", "self._turn(consumer)", "self.consumer = consumer; self._turn(consumer)"
+        ),
+        Edit(
+            JOBS,
+            "self.membership.group_metadata[effect.membership]",
+            "self.membership.inflow.poll.consumer.consumer_group_metadata()",
+        ),
+        scenario="zombie_sends_claim",
+    ),
+    Mutation(
+        "unstable-offsets",
+        "A new owner starts at offsets that an open transaction is about to replace.",
+        Edit(
+            "engine.commit.takeover",
+            "self._read(effect.partitions, Stability.STABLE)",
+            "self._read(effect.partitions, Stability.LATEST)",
+        ),
+        scenario="zombie_commits_claim",
+    ),
+    Mutation(
+        "unknown-is-aborted",
+        "A commit with an unknown outcome is taken for an abort.",
+        Edit(JOBS, _UNKNOWN, "    return ev.Outcome.NOT_COMMITTED\n"),
+        scenario="unknown_outcome",
+    ),
+    Mutation(
+        "unknown-is-committed",
+        "A commit with an unknown outcome is taken for a success.",
+        Edit(JOBS, _UNKNOWN, "    return ev.Outcome.COMMITTED\n"),
+        scenario="unknown_outcome",
+    ),
+    Mutation(
+        "spent-producer-reused",
+        "A producer is used again although a duplicate of its EndTxn may still be in flight.",
+        Edit(JOBS, "_outcome(result), result.spent)", "_outcome(result), False)"),
+        scenario="late_duplicate_commit",
+    ),
+    Mutation(
+        "markers-before-own-fence",
+        "A worker reads the outcome of its commit before it fences its own producer.",
+        Edit(
+            JOBS,
+            "            await self.clients.replace_spent(until_s)\n",
+            "            from onceflow.kafka.offsets import Stability\n"
+            "            asked = self.context.subscribed, Stability.LATEST\n"
+            "            read = lambda: self.clients.read_offsets(*asked)\n"
+            "            self.early = await self.clients.answered(read)\n"
+            "            await self.clients.replace_spent(until_s)\n",
+        ),
+        Edit(
+            JOBS, "ev.MarkersRead(markers)", "ev.MarkersRead({p: self.early[p] for p in markers})"
+        ),
+        scenario="unknown_outcome",
+    ),
+    Mutation(
+        "commit-with-records-in-flight",
+        "A commit includes the offsets of records that are not finished.",
+        Edit("engine.records.gate", "if cursor.in_progress:", "if False:"),
+        Edit(DRIVER, "any(cursor.in_progress for cursor in gate.cursors)", "False"),
+    ),
+    Mutation(
+        "no-offsets",
+        "A transaction carries no offsets.",
+        Edit(JOBS, _OFFSETS, "[]"),
+    ),
+    Mutation(
+        "only-moved-offsets",
+        "A transaction omits the partitions whose offset has not moved.",
+        Edit(
+            JOBS,
+            _OFFSETS,
+            f"[e for e in {_OFFSETS} if self.inbox.machine.committed_offsets.get(e[0]) != e[1]]"
+            f" or {_OFFSETS}",
+        ),
+    ),
+    Mutation(
+        "refused-offsets-committed",
+        "A transaction is committed although the group has refused its offsets.",
+        Edit(JOBS, "return ev.OffsetsRefused(effect.commit_epoch)", "return None"),
+    ),
+    Mutation(
+        "no-rewind",
+        "The records of an aborted epoch are not read again.",
+        Edit(EPOCHS, "self.is_rewind_due = True", "pass"),
+    ),
+    Mutation(
+        "aborted-attempt-writes",
+        "A task of an aborted attempt has its effects in the next one.",
+        Edit(
+            "engine.records.effects",
+            "not (record.live and record.batch.stamp is gate.stamp)",
+            "not record.live",
+        ),
+    ),
+    Mutation(
+        "store-before-commit",
+        "The state store is written before Kafka has decided.",
+        Edit(
+            DRIVER, "self.holding = self", "self.transactions.work = self.work; self.holding = self"
+        ),
+        Edit(
+            JOBS,
+            "        crash(CrashPoint.BEFORE_COMMIT)\n",
+            "        if (sealed := self.work.sealed) is not None:\n"
+            "            sealed.placed()\n"
+            "            self.work.tasks.apply(sealed, self.inbox.machine.committed_offsets)\n"
+            "        crash(CrashPoint.BEFORE_COMMIT)\n",
+        ),
+        Edit("engine.commit.open_epoch", "self.tasks.apply(sealed, held)", "pass"),
+    ),
+)
+
+_SINKS = (
+    Mutation(
+        "commit-before-prepare",
+        "Kafka commits while the sinks are still preparing.",
+        Edit(
+            DRIVER,
+            "self.inbox.spawn(self.two_phase.prepare(effect))",
+            "self.inbox.spawn(self.two_phase.prepare(effect))\n"
+            "                self.inbox.post(ev.Prepared(effect.commit_epoch))",
+        ),
+        Edit(TWO_PHASE, "            self.inbox.post(ev.Prepared(effect.commit_epoch))\n", ""),
+    ),
+    Mutation(
+        "marker-without-sink-epoch",
+        "Commit markers do not name the last epoch with sink rows.",
+        Edit("decisions.epoch_positions", "pending.with_participants,", "NO_COMMIT_EPOCH,"),
+        Edit("decisions.epoch_positions", "pending.participants,", "(),"),
+    ),
+    Mutation(
+        "any-epoch-as-sink-epoch",
+        "The epoch of a marker is taken for the last one with sink rows.",
+        Edit(BRANCHES, "{marker.with_participants}", "{marker.commit_epoch}"),
+        scenario="kill_with_unfinished_rows",
+    ),
+    Mutation(
+        "claim-before-resolving",
+        "A new owner claims its partitions without resolving prepared transactions.",
+        Edit(
+            "decisions.takeover",
+            "    found = yield from resolve_branches(",
+            "    return {}\n    found = yield from resolve_branches(",
+        ),
+    ),
+    Mutation(
+        "prepare-over-unfinished",
+        "An epoch is prepared while the previous one is still being committed in the sinks.",
+        Edit(
+            OWN_BRANCH,
+            "self.phase, self.last_committed = BranchPhase.FINISHING,",
+            "self.phase, self.last_committed = BranchPhase.NONE,",
+        ),
+        Edit(
+            EPOCHS,
+            "self.branch.gone(event.commit_epoch, BranchPhase.FINISHING)\n"
+            "        return self._after_branch()",
+            "return []",
+        ),
+    ),
+    Mutation(
+        "no-rollback",
+        "The prepared transaction of an aborted epoch is never rolled back.",
+        Edit(
+            OWN_BRANCH,
+            "BranchPhase.ROLLING_BACK\n        return [fx.RollBackBranch(self.number)]",
+            "BranchPhase.NONE\n        return []",
+        ),
+        _NO_SCAN,
+    ),
+    Mutation(
+        "no-sink-fencing",
+        "A new owner does not raise the marker row of the previous one.",
+        Edit(RESOLUTION, "await self.participants.raise_markers(incarnations)", "pass"),
+    ),
+    Mutation(
+        "continues-after-lost-partition",
+        "A worker with sinks continues after it has lost a partition without releasing it.",
+        Edit(OWN_BRANCH, "self.left_unreleased = True", "pass"),
+        scenario="partition_lost",
+    ),
+    Mutation(
+        "missing-branch-is-done",
+        "A prepared transaction that a sink has lost is taken for a committed one.",
+        Edit(TWO_PHASE, "        if missing:\n", "        if False:\n"),
+        Edit(TWO_PHASE, "if last.commit_epoch and _shown_by", "if False and _shown_by"),
+        Edit(BRANCHES, "if shown < branch.commit_epoch:", "if False:"),
+        Edit(BRANCHES, "if shown < expected:", "if False:"),
+        scenario="sink_loses_rows",
+    ),
+    Mutation(
+        "no-scan",
+        "Prepared transactions that no takeover finds remain forever.",
+        _NO_SCAN,
+        scenario="scan_finds_orphan",
+    ),
+    Mutation(
+        "scan-of-living-owners",
+        "The scan rolls back the prepared transactions of living owners, without fencing them.",
+        Edit(
+            BRANCHES,
+            "others -= unreleased(answered((yield ReadAllMarkers()), AllMarkersRead).markers)",
+            "pass",
+        ),
+        Edit(BRANCHES, "answered((yield FenceIncarnations(others)), IncarnationsFenced)", "pass"),
+        Edit(BRANCHES, "at[1].incarnation not in living and ", ""),
+        scenario="scan_during_commit",
+    ),
+    Mutation(
+        "scan-by-old-markers",
+        "The scan decides by the markers that it read before its fence.",
+        Edit(
+            BRANCHES,
+            "others -= unreleased(answered((yield ReadAllMarkers()), AllMarkersRead).markers)",
+            "markers = answered((yield ReadAllMarkers()), AllMarkersRead).markers\n"
+            "        others -= unreleased(markers)",
+        ),
+        Edit(
+            BRANCHES,
+            "    if left:\n"
+            "        markers = answered((yield ReadAllMarkers()), AllMarkersRead).markers\n",
+            "    if left:\n",
+        ),
+        scenario="scan_during_claim",
+    ),
+)
+
+MUTATIONS = (*_TRANSACTIONS, *_SINKS)
