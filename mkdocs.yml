@@ -72,6 +72,7 @@ nav:
           - error-handling.md
           - queries.md
           - testing.md
+          - simulation.md
       - Connect:
           - sinks.md
           - sinks-postgresql.md

@@ -35,6 +35,8 @@ class Class(NamedTuple):
     @property
     def has_constructor(self) -> bool:
         kind = self.value
+        if not isinstance(kind, type):  # a function
+            return True
         takes_arguments = kind.__init__ is not object.__init__ or issubclass(kind, tuple)
         return self.is_imported and takes_arguments and not issubclass(kind, Enum | Exception)
 
@@ -174,6 +176,9 @@ PAGES = (
             ),
             Class("testing:Record"),
             Class("testing:WorkerFailed"),
+            Class(":simulate"),
+            returned("operate.simulation.report:SimulationReport", "assert_no_findings"),
+            returned("operate.simulation.report:Finding"),
         ),
     ),
 )

@@ -2,7 +2,7 @@
 
 `TopologyDriver` runs an application against an in-memory log. The modules
 `onceflow.testing.participant_contract` and `onceflow.testing.outbox_contract` contain test suites
-for custom sinks.
+for custom sinks. `onceflow.simulate` tests an application under simulated crashes.
 
 Internal:
     Names are imported on first use, so that the model of the broker does not load Faust.
