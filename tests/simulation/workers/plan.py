@@ -45,6 +45,9 @@ __all__ = ["Plan", "describe", "draw_plan", "simplifications"]
 HISTORICAL_AGE_S = 5_000
 """The age of historical input. It leaves room for a sentinel record that is not in the future."""
 
+HOT_KEY_RECORDS = 150
+"""Enough records of one key to split its row in a sliding window or a versioned table."""
+
 SOURCES = (*[Source.A] * 7, Source.B, Source.JOIN, *list(Source)[2:])
 STYLES = (Style.PLAIN, Style.PLAIN, Style.TAKE, Style.FILTER_TAKE, Style.BATCHES, *Style)
 POLICIES = ("retry", "retry", "retry", "wait", "dead_letter", "dead_letter", "skip", "stop")
@@ -205,6 +208,12 @@ def _has_only_own_readers(plan: Plan) -> bool:
     return is_direct and "right" not in plan.topics
 
 
+def _may_have_hot_key(plan: Plan) -> bool:
+    """Return whether a table splits the values of a key, and no join would multiply them."""
+    has_join = any(agent.source in JOIN_SOURCES for agent in plan.agents)
+    return not has_join and not plan.steps.isdisjoint((Step.SLIDING, Step.VERSIONED_LOOKUP))
+
+
 def _draw_records(rng: Random, plan: Plan, duration_s: float) -> tuple[Record, ...]:
     topics = [*plan.topics, *["a"] * ("a" in plan.topics)]
     may_be_malformed = (
@@ -217,12 +226,15 @@ def _draw_records(rng: Random, plan: Plan, duration_s: float) -> tuple[Record, .
     # In a short history, an out-of-order change can bring a deleted key back.
     may_be_deleted = Step.VERSIONED_LOOKUP not in plan.steps or plan.history_s > 1_000
     gaps, count = rng.choice(((0,), (0,), (0, 1, 3))), rng.choice((8, 16, 16, 30))
+    keys, advances_s = KEYS, (0, 0, 1, 1, 3, 12)
+    if _may_have_hot_key(plan) and rng.random() < 0.2:
+        count, keys, advances_s = HOT_KEY_RECORDS, KEYS[:1], (*[0] * 30, 1)
     backlog = rng.choice((0, count // 3, count // 3, count))
     bursts_s = sorted(rng.uniform(0, duration_s) for _ in range(rng.choice((3, count))))
     times_s = sorted(0 if n < backlog else rng.choice(bursts_s) for n in range(count))
     records, stream_time_s = [], 0
     for number, at_s in enumerate(times_s):
-        stream_time_s += rng.choice((0, 0, 1, 1, 3, 12))
+        stream_time_s += rng.choice(advances_s)
         time_s = stream_time_s - rng.choice((0, 0, 0, 1, 5, 25))
         topic = rng.choice(topics)
         is_stream = topic in ("a", "b")
@@ -230,9 +242,9 @@ def _draw_records(rng: Random, plan: Plan, duration_s: float) -> tuple[Record, .
         record = Record(
             id=f"{topic}{number}",
             topic=topic,
-            key=rng.choice(KEYS),
-            group=rng.choice(KEYS),
-            time_ms=time_s * 1000 + rng.choice((0, 500, rng.randrange(1000))),
+            key=rng.choice(keys),
+            group=rng.choice(keys),
+            time_ms=time_s * 1000 + rng.choice((0, 500, *rng.sample(range(1000), 4))),
             at_s=round(at_s, 3),
             gap=rng.choice(gaps),
             is_malformed=is_stream and may_be_malformed and rng.random() < 0.1,
