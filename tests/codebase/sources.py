@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import gc
 import re
 import tomllib
 from dataclasses import dataclass
@@ -35,7 +36,12 @@ class Module:
 
     @functools.cached_property
     def tree(self) -> ast.Module:
-        return ast.parse(self.text)
+        # The trees are millions of objects that stay until the end. Unless they are frozen, each
+        # full garbage collection in a later test takes seconds.
+        gc.collect()
+        tree = ast.parse(self.text)
+        gc.freeze()
+        return tree
 
     @property
     def room(self) -> str:
