@@ -19,7 +19,7 @@ from itertools import pairwise
 
 import pytest
 
-from harness.app_workers import Program
+from harness.app_workers import READ_S, Program
 from harness.waiting import until
 from harness.warm import script
 
@@ -126,7 +126,8 @@ class Versions:
         return ended(self.command(*options))
 
     def values(self, name):
-        """What is in a topic."""
+        """Read a whole topic, after a pause: callers poll, and each read creates consumers."""
+        time.sleep(READ_S)
         return [json.loads(v) for _, _, v in self.program.read(f"{self.place}-{name}", 2)]
 
     def wait_speaks(self, version):
@@ -143,10 +144,11 @@ class Versions:
         until(lambda: len(self.values("counted")) >= self.sent, self.program.tails)
         assert {worker.stop() for worker in self.workers.values()} == {0}
         every = [*range(self.sent)]
-        assert sorted(row[1] for row in self.values("counted")) == every
+        counted = self.values("counted")
+        assert sorted(row[1] for row in counted) == every
         assert sorted(row[1] for row in self.values("grouped")) == every
-        for key, count in Counter(row[2] for row in self.values("counted")).items():
-            totals = [row[3] for row in self.values("counted") if row[2] == key]
+        for key, count in Counter(row[2] for row in counted).items():
+            totals = [row[3] for row in counted if row[2] == key]
             assert sorted(totals) == [*range(1, count + 1)]
         self._verify_sinks(every)
         self._verify_windows()

@@ -6,11 +6,12 @@ The orders are of the past, and none comes during the switch. One of them is giv
 from __future__ import annotations
 
 import json
+import time
 from collections import Counter, defaultdict
 
 import pytest
 
-from harness.app_workers import Program
+from harness.app_workers import READ_S, Program
 from harness.waiting import until
 
 pytestmark = pytest.mark.kafka
@@ -127,6 +128,7 @@ def test_each_order_is_in_one_result_though_windows_and_patience_change(versions
     wanted = {"longer": taken, "shorter": taken, "less_grace": taken, "pairs": every}
 
     def lacking():
+        time.sleep(READ_S)  # reading all topics again is expensive
         found = versions.numbers()
         return {name: right - Counter(found[name]) for name, right in wanted.items()}
 
