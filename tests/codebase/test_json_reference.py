@@ -36,6 +36,7 @@ SOURCES = {
         "`state get`, `state scan`": "cli.records_shown:document_of operate.stored_rows:StateRow",
         "`state set`, `state delete`": "cli.state:_change operate.state_by_hand:plan_change",
         "`try`": "operate.trial:Sent cli.records_shown:Shown.tables engine.tables.shapes:Window",
+        "`simulate`": "operate.simulation.report:SimulationReport",
         "`replay`": "operate.replay:Taken operate.past_rows:Row operate.saved_replay:Change",
         "`audit`": "operate.audit:Audit",
         "Dead-letter record": "cli.records_shown:summary_of operate.dead_letters:Origin,Replayed",
