@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
+from harness.waiting import until
 from onceflow.kafka.errors import unmasked
 
 
@@ -33,6 +34,6 @@ def test_what_the_client_raises_in_a_callback_can_be_handled():
     settings = {"bootstrap.servers": "localhost:1", "group.id": "asks", "log_level": 0}
     consumer = Consumer({**settings, "statistics.interval.ms": 10, "stats_cb": ask})
     with pytest.raises(KafkaException) as caught:
-        consumer.poll(20)
+        until(lambda: consumer.poll(0.05))  # the exception is raised when a poll returns
     assert caught.value.args[0].code() == KafkaError._TIMED_OUT
     consumer.close()
