@@ -242,11 +242,14 @@ def _check_deadlines(
         if table != agent.table(step):
             continue
         pending_tag, due_s = pending.pop(each.key, (None, float("inf")))
+        # A timer that a callback sets for the past waits until the watermark advances again.
+        is_from_callback = pending_tag is not None and pending_tag.endswith("again")
+        is_overdue = watermarks_ms.get(tag, 0) > due_s * 1000 + 1 and not is_from_callback
         if action == "fired" and pending_tag != tag:
             yield Problem(f"{step}: fired twice, or after it was replaced", tag)
         elif action == "fired" and _clock_s(ledger, agent, step, each) < due_s - 0.002:
             yield Problem(f"{step}: fired early", tag)
-        elif action == "set" and watermarks_ms.get(tag, 0) > due_s * 1000 + 1:
+        elif action == "set" and is_overdue:
             yield Problem(f"{step}: replaced although it was due", f"{pending_tag} by {tag}")
         if at_s is not None:
             pending[each.key] = tag, at_s + ledger.plan.grace_s * (step is Step.DEADLINE)
