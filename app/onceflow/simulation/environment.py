@@ -87,9 +87,9 @@ class SimulatedEnvironment(Environment):
     def _close_locked(self, process: Process, descriptor: int, inode: int) -> None:
         """Close a file of a killed process, unless it did so itself and the number was reused."""
         if self._lock_holders.get(descriptor) is process:
-            del self._lock_holders[descriptor]
             with suppress(OSError):
                 if os.fstat(descriptor).st_ino == inode:
+                    del self._lock_holders[descriptor]
                     fcntl.flock(descriptor, fcntl.LOCK_UN)
                     os.close(descriptor)
 
