@@ -6,6 +6,6 @@ commit boundaries. A cause is therefore established by an experiment: the refere
 with the same seed, and only the clock, the random numbers or the variables of the application
 change. The simulation is deterministic, so that change is the cause of any difference.
 
-The parent process (`checker`, `diagnosis`, `launcher`) never imports the application. Each run happens
-in a sandboxed process of its own (`tasks`, `sandbox`, `scenario`); `protocol` has the messages.
+The parent process (`checker`, `diagnosis`, `launcher`) never imports the application. Each run has
+a sandboxed process of its own (`tasks`, `sandbox`, `scenario`); `protocol` defines the messages.
 """

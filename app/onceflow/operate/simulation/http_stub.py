@@ -12,7 +12,7 @@ import io
 import json
 from collections.abc import Callable, Mapping
 from contextvars import copy_context
-from functools import partial
+from functools import partial, partialmethod
 from importlib import import_module
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -66,27 +66,29 @@ class HttpStub:
         module.TCPConnector._create_connection = create_connection  # noqa: SLF001 - the hook for subclasses
 
     def _patch_connections(self, module: Any) -> None:
-        def connect(scheme: str, connection: Any) -> None:
+        def connect(connection: Any, scheme: str) -> None:
             port = "" if connection.port == connection.default_port else f":{connection.port}"
             exchange = _Exchange(f"{scheme}://{connection.host}{port}", self._connect())
             connection.sock, connection.is_verified = _Socket(exchange), True
 
-        module.HTTPConnection.connect = lambda connection: connect("http", connection)
-        module.HTTPSConnection.connect = lambda connection: connect("https", connection)
+        module.HTTPConnection.connect = partialmethod(connect, "http")
+        module.HTTPSConnection.connect = partialmethod(connect, "https")
 
     def _patch_httpx(self, module: Any) -> None:
-        def respond(request: Any, body: bytes) -> object:
+        def respond(_: object, request: Any) -> object:
+            body = request.read()
             sent = HttpRequest(request.method, str(request.url), dict(request.headers), body)
             response = self._connect()(sent)
             headers, content = _content_of(response)
             stream = module.ByteStream(content)
             return module.Response(response.status, headers=headers, stream=stream)
 
-        async def respond_async(_: object, request: Any) -> object:
+        async def respond_async(transport: object, request: Any) -> object:
             await asyncio.sleep(0)
-            return respond(request, await request.aread())
+            await request.aread()
+            return respond(transport, request)
 
-        module.HTTPTransport.handle_request = lambda _, request: respond(request, request.read())
+        module.HTTPTransport.handle_request = respond
         module.AsyncHTTPTransport.handle_async_request = respond_async
 
 

@@ -12,6 +12,7 @@ from types import FrameType
 from typing import Final
 
 import onceflow
+import onceflow_consensus
 from onceflow.engine.records.event import RecordEvent, present_ref
 from onceflow.observe.logs import INSTALLED
 from onceflow.operate.simulation.protocol import Origin
@@ -36,8 +37,7 @@ class UserCode:
         elif package.isidentifier() and (spec := find_spec(package)) is not None:
             directories = [each + os.sep for each in spec.submodule_search_locations or ()]
             self._installed_app = tuple(directories) or (spec.origin or os.devnull,)
-        consensus = find_spec("onceflow_consensus")
-        packages = [*onceflow.__path__, *(consensus and consensus.submodule_search_locations or ())]
+        packages = [*onceflow.__path__, *onceflow_consensus.__path__]
         self._libraries = ("<", *INSTALLED[:-1], *(each + os.sep for each in packages))
         self.has_file = cache(self._has_file)
 
@@ -86,7 +86,7 @@ class Origins:
         key = (event.batch.run.keys[event.index] or b"").decode(errors="replace")
         if is_callback(event):
             return Origin(line, key=key, step=self.step)
-        position = (*event.batch.partition, event.offset)
+        position = (event.batch.run.topic, event.batch.run.number, event.offset)
         record = RecordPosition(*position, self.sources.get(position))
         return Origin(line, event.channel.cursor.owner or None, record, key, self.step)
 

@@ -7,7 +7,7 @@ its run. Calls that do not come from the application go to the replaced function
 from __future__ import annotations
 
 import ctypes
-import datetime
+import datetime as dt
 import gc
 import os
 import random
@@ -90,18 +90,18 @@ class Probes:
         clocks["strftime"] = partial(_formatted, time.strftime, clocks["localtime"])
         _replace(time, clocks)
 
-        def now(cls: type[datetime.datetime], tz: datetime.tzinfo | None = None) -> object:
+        def now(cls: type[dt.datetime], tz: dt.tzinfo | None = None) -> object:
             return cls.fromtimestamp(wall_s("datetime.now()"), tz)
 
-        def utcnow(cls: type[datetime.datetime]) -> object:
-            return cls.fromtimestamp(wall_s("datetime.utcnow()"), datetime.UTC).replace(tzinfo=None)
+        def utcnow(cls: type[dt.datetime]) -> object:
+            return cls.fromtimestamp(wall_s("datetime.utcnow()"), dt.UTC).replace(tzinfo=None)
 
-        def today(cls: type[datetime.date]) -> object:
+        def today(cls: type[dt.date]) -> object:
             return cls.fromtimestamp(wall_s(f"{cls.__name__}.today()"))
 
-        _set_class_method(datetime.datetime, now)
-        _set_class_method(datetime.datetime, utcnow)
-        _set_class_method(datetime.date, today)
+        _set_class_method(dt.datetime, now)
+        _set_class_method(dt.datetime, utcnow)
+        _set_class_method(dt.date, today)
 
     def _generator(self, function: str) -> random.Random | None:
         """Return the generator for one draw of the application; None for a draw of other code.

@@ -157,4 +157,8 @@ class Program:
 
 def allow_duplicate_metrics(module: Any) -> None:
     """Let each copy of a module register its Prometheus metrics, by registering none of them."""
-    module.REGISTRY.register = lambda _: None
+
+    def register(_: object) -> None:
+        """Do nothing."""
+
+    module.REGISTRY.register = register

@@ -183,8 +183,13 @@ class Scenario:
     def _crash_caller(self) -> None:
         """Kill the worker that has just made a request, so that the request is repeated."""
         scheduler = self._simulation.scheduler
-        scheduler.count(f"fault.{FaultKind.KILL}")
-        scheduler.call_later(0.0, scheduler.current.kill)
+        process = scheduler.current
+
+        def kill() -> None:
+            scheduler.count(f"fault.{FaultKind.KILL}")
+            process.kill()
+
+        process.call_later(0.0, kill)
 
     def _step(self, records: Sequence[InputRecord], faults: Sequence[Fault]) -> None:
         simulation = self._simulation

@@ -22,6 +22,7 @@ from onceflow.operate.simulation.origins import Origins, UserCode, line_of
 from onceflow.operate.simulation.protocol import Origin
 
 _MISSING: Final = object()
+_CONTAINERS: Final = frozenset[type]({dict, list, set, deque, bytearray})
 _SCALARS: Final = (bool, int, float, str, bytes)
 
 
@@ -38,8 +39,8 @@ class Variable:
 
     def __init__(self, binding: _Binding, code: UserCode) -> None:
         self.name, self._get, self._set = binding
-        self._value = self._get()
-        self._counter = repr(self._value) if type(self._value) is itertools.count else None
+        self._value: object = self._get()
+        self._counter = repr(self._value) if _type_of(self._value) is itertools.count else None
         self._saved = [(each, _contents(each)) for each in _containers(self._value, code)]
 
     def has_changed(self) -> bool:
@@ -134,10 +135,10 @@ def agent_frames(agent: Any, code: UserCode) -> list[FrameType]:
 
 def _bindings_in(definition: Any, code: UserCode) -> list[_Binding]:
     """Return the variables that a class, function or bound method of the application holds."""
-    kind = cast("type", type(definition))
+    kind = _type_of(definition)
     if issubclass(kind, type) and _is_user_class(definition, code):
         return _attributes(definition, f"{definition.__module__}.{definition.__qualname__}")
-    if kind is MethodType and _is_user_class(type(definition.__self__), code):
+    if kind is MethodType and _is_user_class(_type_of(definition.__self__), code):
         return [_Binding(f"self of {definition.__qualname__}", lambda: definition.__self__, _keep)]
     if kind is not FunctionType or not code.has_file(definition.__code__.co_filename):
         return []
@@ -188,7 +189,13 @@ def _set_local(agent: Any, code: UserCode, name: str, value: object) -> None:
             ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
 
 
-def _is_user_class(cls: type, code: UserCode) -> bool:
+def _type_of(value: object) -> type[object]:
+    """Return the real class of a value. `isinstance` would evaluate the lazy proxies of Faust."""
+    cls: type[object] = type(value)
+    return cls
+
+
+def _is_user_class(cls: type[Any], code: UserCode) -> bool:
     """Return whether the application defines a class, and no library defines one of its bases."""
     files = [
         vars(sys.modules[base.__module__]).get("__file__")
@@ -204,13 +211,13 @@ def _containers(value: object, code: UserCode) -> Iterator[Any]:
     seen = set[int]()
     while waiting:
         item = waiting.pop()
-        kind = cast("type", type(item))
+        kind = _type_of(item)
         if kind in _SCALARS or id(item) in seen:
             continue
         seen.add(id(item))
-        if issubclass(kind, tuple):
+        if tuple in kind.__mro__:
             waiting += item
-        elif kind is Random or issubclass(kind, (dict, list, set, deque, bytearray)):
+        elif kind is Random or not _CONTAINERS.isdisjoint(kind.__mro__):
             yield item
             waiting += _contents(item)
         elif (kind is SimpleNamespace or _is_user_class(kind, code)) and hasattr(item, "__dict__"):
