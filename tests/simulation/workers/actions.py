@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from onceflow.decisions.ending import RunUntil
+from onceflow.decisions.marker import parse
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import DataAtRisk, Unanswered
 from onceflow.operate.pausing import Pause, tell_workers
@@ -21,7 +22,7 @@ from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import Database
 from onceflow.simulation.worker import Worker, WorkerUnavailable
 from simulation.workers.ledger import Ledger
-from simulation.workers.model import AgentPause, Query, StateEdit
+from simulation.workers.model import APP_ID, AgentPause, Query, StateEdit
 from simulation.workers.program import Program
 
 QUERY_WAIT_S = 0.3
@@ -66,6 +67,11 @@ class QueryClient:
             self._simulation.scheduler.count("program.query_unanswered")
             return
         self._simulation.scheduler.count("program.query_answered")
+        for partition, committed in self._simulation.kafka.committed(APP_ID).items():
+            try:
+                parse(committed.metadata)
+            except DataAtRisk as error:  # Commands and earlier versions would exit with it.
+                self._simulation.report("strong query: invalid metadata", f"{partition}: {error}")
         if value not in history[first:]:
             kind = "stale value" if value in history else "uncommitted value"
             detail = f"{worker} answered {query} with {value}, expected one of {history[first:]}"

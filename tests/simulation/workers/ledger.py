@@ -142,7 +142,8 @@ class Ledger:
                 self._simulation.report("committed offset moved back", f"{partition}: {end}")
                 continue
             has_advanced, self.offsets[partition] = True, end
-            for record in self.topic(partition.topic):
+            # Transactions that share a partition can commit in another order than their offsets.
+            for record in sorted(self.topic(partition.topic), key=lambda each: each.offset):
                 if record.partition == partition.number and start <= record.offset < end:
                     self._consume(partition, delivery_of(record))
         return has_advanced
