@@ -93,6 +93,17 @@ def test_the_command_reports_a_counter_and_how_to_repeat_its_seed(capfd):
     assert "billing" not in sys.modules
 
 
+def test_the_clock_in_a_result_and_a_request_without_a_key_are_reported():
+    write_agent(*PLANTED[FindingKind.CLOCK], *PLANTED[FindingKind.REPEATED_CALL])
+    report = simulate()
+    assert [(each.kind, each.code, each.seed) for each in report.findings] == [
+        (FindingKind.CLOCK, f"billing.py:{FIRST_LINE}", 1),
+        (FindingKind.REPEATED_CALL, f"billing.py:{FIRST_LINE + 1}", 1),
+    ]
+    with pytest.raises(AssertionError, match=r"time\.time\(\), and topic invoices depends on it"):
+        report.assert_no_findings()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("kind", PLANTED)
 def test_the_default_options_find_a_planted_mistake_and_its_seed_repeats(kind, capfd):
@@ -107,6 +118,7 @@ def test_the_default_options_find_a_planted_mistake_and_its_seed_repeats(kind, c
     assert json.loads(repeated)["findings"] == [finding]
 
 
+@pytest.mark.long
 def test_each_mistake_is_reported_once_with_its_line_agent_and_record(directory):
     source = Path(shutil.copy(PROGRAMS / "mistakes.py", directory)).read_text().splitlines()
     report = simulate("mistakes:app")
@@ -135,6 +147,7 @@ def test_each_mistake_is_reported_once_with_its_line_agent_and_record(directory)
     assert not (directory / "audit.db").exists()
 
 
+@pytest.mark.long
 def test_harmless_variables_clocks_draws_and_requests_are_not_reported(directory):
     shutil.copy(PROGRAMS / "harmless.py", directory)
     responses = [
@@ -158,6 +171,7 @@ def test_the_shop_example_has_no_findings(directory, capfd):
     assert not (directory / "shop.db").exists()
 
 
+@pytest.mark.long
 def test_state_outside_of_variables_is_reported_as_a_difference():
     write_agent("await invoices.send(key=customer, value=next(numbers))")
     with Path("billing.py").open("a") as file:
@@ -167,6 +181,7 @@ def test_state_outside_of_variables_is_reported_as_a_difference():
     assert "topic invoices with faults: " in finding.evidence
 
 
+@pytest.mark.long
 def test_a_worker_that_cannot_restart_is_reported(directory):
     write_agent("pass")
     with Path("billing.py").open("a") as file:
@@ -177,6 +192,7 @@ def test_a_worker_that_cannot_restart_is_reported(directory):
     assert "started twice" in finding.evidence
 
 
+@pytest.mark.long
 def test_an_application_that_fails_without_faults_is_an_error():
     write_agent("raise ValueError('no such customer')")
     source = Path("billing.py").read_text()

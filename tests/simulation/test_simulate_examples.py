@@ -51,9 +51,10 @@ NEXMARK_INPUTS = {3: "people auctions", 8: "people auctions"} | dict.fromkeys(
 def values(topic: str, count: int = 40) -> list[dict[str, object]]:
     """Return values that have the fields of all examples, slightly out of order."""
     draw = Random(topic)
+    start_s = NOON_S - (3600 if topic == "rate-changes" else 0)  # every payment needs a rate
     made = []
     for index in range(count):
-        at_s = NOON_S + 40 * index - draw.randrange(60)
+        at_s = start_s + 40 * index - draw.randrange(60)
         customer, number = f"c{draw.randrange(6)}", draw.randrange(6)
         texts = "name user page channel extra city item_name description email_address carrier"
         made.append(

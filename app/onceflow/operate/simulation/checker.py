@@ -232,22 +232,18 @@ class _Sweep:
         notes = _notes(self._reference)
         explained = frozenset[str]().union(*(each.destinations for each in explanations))
         unexplained = sorted(self._differences.keys() - explained)
-        certain = [each for each in unexplained if self._must_not_differ(each)]
-        if certain:
-            findings.append(self._unexplained(certain))
-        if uncertain := [each for each in unexplained if each not in certain]:
-            seeds = sorted({seed for each in uncertain for seed in self._differences[each]})
+        if unexplained and self._reference.is_order_independent:
+            findings.append(self._unexplained(unexplained))
+        elif unexplained:
+            seeds = {seed for each in unexplained for seed in self._differences[each]}
             notes.append(
-                f"The results in {', '.join(uncertain)} differed in {len(seeds)} of the seeds, "
-                "but no variable, clock or random number caused that. Results may legitimately "
+                f"The results in {', '.join(unexplained)} differed in {len(seeds)} of the seeds, "
+                "but no variable, clock or random number was found to cause that. Results may "
                 "depend on the order between partitions and on commit boundaries. For example, "
-                f"in seed {min(self._differences[uncertain[0]])}:\n"
-                + indent(self._example(uncertain[0]), "  ")
+                f"in seed {min(self._differences[unexplained[0]])}:\n"
+                + indent(self._example(unexplained[0]), "  ")
             )
         return findings, notes
-
-    def _must_not_differ(self, destination: str) -> bool:
-        return self._reference.is_order_independent or destination in self._diagnosis.unrepeatable
 
     def _with_seed(self, explanation: Explanation) -> Finding:
         seeds = [s for each in explanation.destinations for s in self._differences.get(each, ())]

@@ -109,12 +109,12 @@ class Diagnosis:
         self._reference = reference
 
     @cached_property
-    def unrepeatable(self) -> dict[str, Difference]:
+    def _unrepeatable(self) -> dict[str, Difference]:
         """The differences of an identical run, whose causes the simulation does not control."""
         return self._differences(self._perform(Run(self._workload)))
 
     @cached_property
-    def timing_dependent(self) -> frozenset[str]:
+    def _timing_dependent(self) -> frozenset[str]:
         """The destinations whose results change with the arrival times of the input alone."""
         runs = [Run(self._workload, Schedule.STAGGERED, seed) for seed in _STAGGERED_SEEDS]
         return frozenset(name for run in runs for name in self._differences(self._perform(run)))
@@ -144,10 +144,10 @@ class Diagnosis:
         """Change some suspects, and return the differences that only this change can explain."""
         outcome = self._perform(Run(self._workload, cause=cause, suspects=names))
         found = self._differences(outcome)
-        excluded = set(self.unrepeatable if found else ())
+        excluded = set(self._unrepeatable if found else ())
         if found and outcome.commit_times != self._reference.commit_times:
             # The change has altered the schedule, as a random delay or an emptied cache does.
-            excluded |= self.timing_dependent
+            excluded |= self._timing_dependent
         return outcome, {name: each for name, each in found.items() if name not in excluded}
 
     def _explain(

@@ -15,8 +15,9 @@ import platform
 import socket
 import struct
 import sys
+import threading
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 _BLOCKED_ERRNO: Final = 64
 """ENONET on Linux. Nothing else returns it, so its text identifies a blocked system call."""
@@ -38,9 +39,8 @@ _NETWORK_EVENTS: Final = {
 """The audit events of the network, each with the index of the argument that has the address."""
 
 _PROGRAM_EVENTS: Final = ("os.exec", "os.posix_spawn", "os.spawn", "os.system", "subprocess.Popen")
-_THREAD_EVENTS: Final = ("_thread.start_new_thread", "_thread.start_joinable_thread")
 _EVENTS: Final = frozenset(
-    {*_NETWORK_EVENTS, *_PROGRAM_EVENTS, *_THREAD_EVENTS}
+    {*_NETWORK_EVENTS, *_PROGRAM_EVENTS}
     | {"socket.__new__", "sqlite3.connect", "os.fork", "os.forkpty"}
 )
 
@@ -58,14 +58,21 @@ class Sandbox:
         self.on_attempt: Callable[[str], None] | None = None
         self.has_kernel_filter = _install_seccomp_filter()
         sys.addaudithook(self._audit)
+        start = threading.Thread.start
+
+        def report_and_start(thread: threading.Thread) -> None:  # Python 3.11 has no audit event
+            if self.on_attempt is not None:
+                self.on_attempt(START_THREAD)
+            start(thread)
+
+        threading.Thread.start = cast("Any", report_and_start)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event not in _EVENTS or (operation := _operation(event, arguments)) is None:
             return
         if self.on_attempt is not None:
             self.on_attempt(operation)
-        if event not in _THREAD_EVENTS:
-            raise PermissionError(errno.EPERM, f"A simulated application may not {operation}")
+        raise PermissionError(errno.EPERM, f"A simulated application may not {operation}")
 
 
 def _operation(event: str, arguments: tuple[Any, ...]) -> str | None:
@@ -79,7 +86,7 @@ def _operation(event: str, arguments: tuple[Any, ...]) -> str | None:
     if event == "sqlite3.connect":
         is_in_memory = str(arguments[0]) in ("", ":memory:")
         return None if is_in_memory else f"open the SQLite database {str(arguments[0])!r}"
-    return START_THREAD if event in _THREAD_EVENTS else "fork a process"
+    return "fork a process"
 
 
 class _Architecture(NamedTuple):
