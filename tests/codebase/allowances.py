@@ -51,6 +51,10 @@ LOOP_ROOTS: dict[str, str] = {
     "onceflow.kafka.threads:CallThread._main": "a call's error goes to who waits for it",
     "onceflow.kafka.threads:deliver": "what the event loop was told raised; the worker ends",
     "onceflow.schemas.known:Schemas.learn": "a foreign schema; its records are to blame",
+    "onceflow.simulation.runner:_handle_requests": "a run raised; the parent process reports it",
+    "onceflow.simulation.scheduler:Scheduler._call": "a timer raised; Scheduler.run raises it",
+    "onceflow.simulation.scheduler:Thread._main": "the root of a simulated thread",
+    "onceflow.simulation.threads:_run": "a call's error goes to its future",
     "onceflow.sinks.files:_Opened._run": "the root of the thread that rolls; prepare raises it",
     "onceflow_consensus.server.core:MemberCore.guard": "the root of a member's loop; it stops it",
 }

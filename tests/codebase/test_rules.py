@@ -25,6 +25,7 @@ from codebase.sources import (
     production,
     suite,
 )
+from onceflow.environment import Environment
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -270,7 +271,7 @@ def test_nothing_falls_back_silently():
 
 
 def test_no_function_only_forwards():
-    dictated = protocol_methods(production())
+    dictated = protocol_methods(production()) | set(vars(Environment))  # the simulation overrides
     expect_none([finding for module in production() for finding in forwarders(module, dictated)])
 
 

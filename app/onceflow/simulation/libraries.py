@@ -38,7 +38,8 @@ def _redirected(real: Callable[..., Any], simulated: Callable[..., Any]) -> Call
     """Return a function that calls `simulated` on a simulated thread, and `real` elsewhere."""
 
     def call(*args: Any) -> Any:
-        return (simulated if _active and _active[-1].is_in_control else real)(*args)
+        is_simulated = _active and _active[-1].is_in_control
+        return simulated(*args) if is_simulated else real(*args)
 
     call.__name__ = call.__qualname__ = real.__name__
     return call

@@ -128,6 +128,9 @@ def _serve(target: str, runs_per_child: int) -> None:
     os.dup2(2, 1)  # what the simulated code prints must not mix with the responses
     module, _, name = target.partition(":")
     gc.disable()
+    if sys.platform == "linux":  # a woken thread should not preempt the one that hands over to it
+        with suppress(OSError):
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     function = getattr(importlib.import_module(module), name)
     while True:
         if (child := os.fork()) == 0:

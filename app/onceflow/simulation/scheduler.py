@@ -95,7 +95,7 @@ class Event:
             return True
         thread = self._scheduler.running
         self._waiters.append(thread)
-        self._scheduler.block(timeout_s)
+        self._scheduler.sleep(timeout_s)
         if thread in self._waiters:
             self._waiters.remove(thread)
             return False
@@ -284,9 +284,17 @@ class Scheduler:
         """Call a function that does not block, outside of any process."""
         return self.enqueue(delay_s, Timer(self._outside, callback, args))
 
-    def sleep(self, seconds: float) -> None:
-        """Block the running thread."""
-        self.block(seconds)
+    def sleep(self, timeout_s: float | None) -> None:
+        """Block the running thread for some seconds, or until `wake` is called for it."""
+        if self._is_closed:
+            raise _Shutdown
+        if self._is_in_callback or not self.is_in_control:
+            raise SimulationError("Only a simulated thread can wait in virtual time.")
+        self._waits += 1
+        thread = self.running
+        if timeout_s is not None:
+            thread.wakeup = self.enqueue(timeout_s, Timer(thread.process, None, thread=thread))
+        self._hand_over(thread)
 
     def run(self, main: Callable[[], T]) -> T:
         """Run a function on a simulated thread, and everything else until that function returns.
@@ -335,28 +343,16 @@ class Scheduler:
         delay_s = self._jitter() * self.wakeup_delay_s
         thread.wakeup = self.enqueue(delay_s, Timer(thread.process, None, thread=thread))
 
-    def block(self, timeout_s: float | None) -> None:
-        """Let other threads run until `wake` is called for this one, or the timeout has passed."""
-        if self._is_closed:
-            raise _Shutdown
-        if self._is_in_callback or not self.is_in_control:
-            raise SimulationError("Only a simulated thread can wait in virtual time.")
-        self._waits += 1
-        thread = self.running
-        if timeout_s is not None:
-            thread.wakeup = self.enqueue(timeout_s, Timer(thread.process, None, thread=thread))
-        self._hand_over(thread)
-
     def compute(self, seconds: float) -> None:
         """Spend processor time. Other threads run in parallel, so they may overtake this one."""
         self.now += seconds
         if self._timers and self._timers[0][0] <= self.now:
-            self.block(0.0)
+            self.sleep(0.0)
 
     def yield_if_stopped(self) -> None:
         """Give up control if the running thread's process was killed or paused."""
         if not self._is_in_callback and (self.current.is_paused or not self.current.is_alive):
-            self.block(0.0)
+            self.sleep(0.0)
 
     def finish(self, thread: Thread) -> None:
         """Give up the control of a thread whose target has returned or raised."""

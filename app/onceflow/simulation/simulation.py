@@ -46,6 +46,7 @@ class Simulation:
         directory: An empty directory for the workers' data.
 
     Attributes:
+        sleep: Blocks the calling thread for some seconds.
         problems: What the scenario has reported, and every exit that was not asked for.
         is_expected_exit: Returns whether a worker may exit this way without being asked to.
         on_log: Called with each log record, while the process that logs it is running.
@@ -54,6 +55,7 @@ class Simulation:
     def __init__(self, seed: int, directory: Path) -> None:
         self.directory = directory
         self.scheduler = Scheduler(seed)
+        self.sleep = self.scheduler.sleep
         self.kafka = Cluster(self.scheduler)
         self.environment = SimulatedEnvironment(self.scheduler, self.kafka)
         self.workers: list[Worker] = []
@@ -109,9 +111,6 @@ class Simulation:
         self.scheduler.trace("problem", kind)
         self.problems.append(Problem(kind, detail))
 
-    def sleep(self, seconds: float) -> None:
-        self.scheduler.sleep(seconds)
-
     def wait_until(self, condition: Callable[[], object], timeout_s: float) -> bool:
         """Block until a condition holds; return False after the timeout."""
         until_s = self.scheduler.now + timeout_s
@@ -123,7 +122,8 @@ class Simulation:
 
     def spawn(self, target: Callable[[], object], name: str) -> Thread:
         """Run another part of the scenario concurrently. An exception in it ends the run."""
-        return self.scheduler.process(name).spawn(target, name)
+        process = self.scheduler.process(name)
+        return process.spawn(target, name)
 
     def run_command(self, command: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine function in a process of its own, as a command would. Blocks."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine, Generator
 from contextlib import suppress
+from hashlib import sha256
 from types import coroutine
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -24,7 +25,7 @@ from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.environment import env
 from onceflow.errors import ProcessingError, StaleAttempt
-from onceflow.ids import Partition, TaskId
+from onceflow.ids import Partition, Stamp, TaskId
 from onceflow.kafka.records import Run
 from onceflow.limits import CLOSING_S_MAX, CLOSING_SHARE, CLOSING_TIMES_BOUNDED
 from onceflow.observe.events import LogEvent
@@ -57,6 +58,25 @@ class CallbackArguments(NamedTuple):
     text: bytes
     row: bytes | None
     set_ms: int = 0
+
+
+class _CallbackBatch(Batch):
+    """The pseudo-record with which a callback runs. It has no offset that could identify it."""
+
+    __slots__ = ("_arguments", "_table")
+
+    def __init__(
+        self, run: Run, stamp: Stamp, table: StoredTable, arguments: CallbackArguments
+    ) -> None:
+        super().__init__(run, stamp, 1)
+        self._table = table
+        self._arguments = arguments
+
+    def identity(self, offset: int) -> str:
+        """Return a name made of the table, the partition, the key and the time that was due."""
+        del offset
+        key = sha256(self._arguments.text).hexdigest()[:32]
+        return f"{self._table.changelog_topic_name}-{self.number}-{key}-{self._arguments.moment_ms}"
 
 
 class GivenUp(EndsWithEpoch):
@@ -177,7 +197,7 @@ class Callbacks:
             return
         partition, topic = self._source_of(table, part)
         run = Run(partition, [0], [arguments.text], [arguments.row], [moment_ms], None, 0, 0)
-        event = RecordEvent(topic, Batch(run, self.stamp, 1), 0, None)
+        event = RecordEvent(topic, _CallbackBatch(run, self.stamp, table, arguments), 0, None)
         token = current_event_ref.set(RecordRef(event))
         try:
             failure = await self._run(table, arguments)

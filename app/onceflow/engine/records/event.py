@@ -203,14 +203,14 @@ class RecordEvent(Event):
         """Return a key with which an external service can recognize a repeated call.
 
         Successive calls for a record return `<topic>-<partition>-<offset>-<n>`, with `n` counting
-        from 0. The same keys are returned again when the record is reprocessed.
+        from 0. The same keys are returned again when the record is reprocessed. In
+        `on_window_close` and `on_due`, the key identifies the window or timer instead of a record.
         """
         try:
             self.sequence += 1
         except AttributeError:
             self.sequence = 0
-        partition = self.batch.partition
-        return f"{partition.topic}-{partition.number}-{self.offset}-{self.sequence}"
+        return f"{self.batch.identity(self.offset)}-{self.sequence}"
 
     def ack(self) -> bool:
         """Mark the record as processed, as streams with `noack` require.
@@ -253,8 +253,7 @@ class AheadEvent(RecordEvent):
 
         The key of a record does not depend on which other records are in the list.
         """
-        topic, number = self.batch.partition
-        return [f"{topic}-{number}-{offset}-0-ahead" for offset in self.offsets]
+        return [f"{self.batch.identity(offset)}-0-ahead" for offset in self.offsets]
 
 
 class TimingEvent(AheadEvent):

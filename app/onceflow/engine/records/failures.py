@@ -234,13 +234,19 @@ class Failures(EndsWithEpoch):
         if not cursors or (sum(c.in_progress for c in cursors) == 1 and len(readers) == 1):
             self._blame(readers[0] if readers else reader, error)
             return
+        self._blame_all_read(cursors, error)
+
+    def _blame_all_read(
+        self, cursors: Iterable[Cursor], error: BaseException, kind: FailureKind | None = None
+    ) -> None:
+        """Blame all that these cursors have read in this epoch, so that it is retried in parts."""
         committed = self.inbox.machine.committed_offsets
         for cursor in cursors:
             for partition in cursor.done:
                 start, stop = committed[partition], cursor.position(partition) or 0
                 if start < stop:
                     blamed = Blamed(partition, start, stop, max(2, stop - start))
-                    self._handle(Suspected(cursor.owner, gate.stamp, blamed), error)
+                    self._handle(Suspected(cursor.owner, self.gate.stamp, blamed), error, kind)
 
     def _blame_record(self, reader: Reader, record: RecordEvent, error: BaseException) -> None:
         """Blame the record that an agent was processing when it raised."""
@@ -477,6 +483,9 @@ class Failures(EndsWithEpoch):
         if unacknowledged is not None:
             self._handle(unacknowledged, self._never_acknowledged(), FailureKind.TOO_SLOW)
             return
+        if untracked := [each for each in self.gate.cursors if _has_untracked_records(each)]:
+            self._blame_all_read(untracked, self._too_slow(), FailureKind.TOO_SLOW)
+            return
         self._log_overdue()
         too_long(self.isolation.inputs.busy)
         self.inbox.post(ev.DrainTimedOut(commit_epoch))
@@ -626,6 +635,15 @@ def working(cursors: Iterable[Cursor]) -> list[tuple[Reader, HandedOut]]:
         and held.batch.stamp is cursor.gate.stamp
         and (held.blamed.partition, held.blamed.end_offset - 1) not in cursor.unacknowledged
     ]
+
+
+def _has_untracked_records(cursor: Cursor) -> bool:
+    """Return whether a record is in flight that no reader knows.
+
+    A stream that several tasks read knows only the record that it handed out last.
+    """
+    tracked = dict(working([cursor])).values()
+    return cursor.in_progress > sum(held.blamed.records for held in tracked)
 
 
 def _failure_of(task: asyncio.Task[Any] | None) -> BaseException | None:

@@ -62,6 +62,10 @@ class Batch:
         """Return the offset after the last record."""
         return self.run.offsets[-1] + 1
 
+    def identity(self, offset: int) -> str:
+        """Return a name for a record that is unique, and the same in every attempt."""
+        return f"{self.partition.topic}-{self.number}-{offset}"
+
 
 class Blamed(NamedTuple):
     """Offsets with one or more records to blame; ``records`` counts them, as offsets have gaps."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 
+import faust
 import pytest
 
 import onceflow
@@ -369,3 +370,33 @@ async def test_a_table_with_expires_that_an_abort_has_emptied_causes_no_commits(
         await driver.settle()
         assert not is_first
         assert driver.table("counts") == {}
+
+
+async def test_each_callback_has_its_own_idempotency_keys_which_a_rerun_repeats(tmp_path):
+    async def keys_of_a_run(directory):
+        app, keys = onceflow.App("shop", topic_partitions=1), []
+
+        def call_service(*_):
+            keys.extend(faust.current_event().idempotency_key() for _ in range(2))
+
+        timers = app.Timers("timers", on_due=call_service)
+        counts = app.Table("counts", default=int, on_window_close=call_service)
+        windows = counts.tumbling(10, grace=0)
+
+        @app.agent(app.topic("orders", key_type=str, value_type=int))
+        async def watch(stream):
+            async for event in stream.events():
+                call_service()
+                windows[event.key] += 1
+                timers.set(event.key, at=event.timestamp + 10)
+
+        async with TopologyDriver(app, directory) as driver:
+            for key, at_s in (("ann", 0), ("bob", 0), ("bob", 50), ("ann", 50)):
+                await driver.feed("orders", 1, key=key, timestamp=START_S + at_s)
+            await driver.finish()
+        return keys
+
+    first = await keys_of_a_run(tmp_path / "first")
+    records, windows, timers = 4, 4, 3  # bob's first timer is replaced before it is due
+    assert len({*first}) == len(first) == 2 * (records + windows + timers)
+    assert await keys_of_a_run(tmp_path / "second") == first

@@ -358,3 +358,22 @@ async def test_ask_in_a_callback_is_rejected(tmp_path):
             WorkerFailed, match=r"ask\(\) was called from on_window_close or on_due"
         ):
             await process(driver, 7)
+
+
+async def test_a_record_that_hangs_in_one_of_two_tasks_of_a_stream_is_dead_lettered(tmp_path):
+    app, orders, out = new_app(record_bound_s=1, on_error="dead_letter")
+
+    @app.agent(orders)
+    async def forward(stream):
+        async def read():
+            async for order in stream:
+                await asyncio.sleep(3600 if order == 1 else 0)
+                await out.send(value=order)
+
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(read())
+            tasks.create_task(read())
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await process(driver, 1, 2)
+        assert (values(driver, "out"), values(driver, "shop-dead-letter")) == ([2], [1])
