@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import partial
 
-from onceflow.simulation.faults import inject
+from onceflow.simulation.faults import FaultKind, inject
 from onceflow.simulation.kafka import CommittedTransaction
 from onceflow.simulation.simulation import Problem, Simulation
 from onceflow.simulation.sinks import Database
@@ -30,6 +30,11 @@ SILENCE_S = 60
 QUIET_S = 0.25
 """How long no transaction must have committed before the results are compared."""
 
+_SESSION_FAULTS = (
+    *(FaultKind.PAUSE, FaultKind.NETWORK_PARTITION),
+    *(FaultKind.BROKER_OUTAGE, FaultKind.LOSSY_NETWORK),
+)
+"""Faults after which a running worker can find that another one owns its partitions."""
 _OWN_TOPICS = ("-repartition", "-pairs", "-results")
 
 
@@ -125,6 +130,8 @@ class _Run:
     def _is_expected_exit(self, ended: Exit) -> bool:
         stopping = [agent.name for agent in self._plan.agents if agent.on_error == "stop"]
         message = str(ended.error)
+        if "start again, as a new instance" in message:  # a fenced worker exits by design
+            return any(fault.kind in _SESSION_FAULTS for fault in self._plan.faults)
         return "choose another on_error" in message and any(name in message for name in stopping)
 
     def _check_commit(self, transaction: CommittedTransaction) -> None:
