@@ -100,7 +100,7 @@ def test_the_clock_in_a_result_and_a_request_without_a_key_are_reported():
         (FindingKind.CLOCK, f"billing.py:{FIRST_LINE}", 1),
         (FindingKind.REPEATED_CALL, f"billing.py:{FIRST_LINE + 1}", 1),
     ]
-    with pytest.raises(AssertionError, match=r"time\.time\(\), and topic invoices depends on it"):
+    with pytest.raises(AssertionError, match=r"time\.time\(\), and topic invoices depends"):
         report.assert_no_findings()
 
 

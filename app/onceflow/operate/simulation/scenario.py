@@ -18,7 +18,7 @@ from onceflow.decisions.crash_points import CrashPoint
 from onceflow.decisions.ending import RunUntil
 from onceflow.engine.runtime.runtime import Runtime, runtime_of
 from onceflow.engine.runtime.topology import topology_of
-from onceflow.errors import Fenced, OnceflowError, Superseded, Unreachable
+from onceflow.errors import OnceflowError
 from onceflow.observe.logs import without_libraries
 from onceflow.operate.simulation.calls import CallLog
 from onceflow.operate.simulation.http_stub import HttpStub
@@ -84,6 +84,8 @@ class Scenario:
         self._variables: list[Variable] = []
         self._changed: dict[str, None] = {}
         self._topics = set[str]()
+        self._exits = 0
+        self._exits_max = _FAULTS_PER_RUN * run.workload.workers
         self._runtime: Runtime
         simulation.scheduler.now = run.workload.start_s - START_WALL_S
 
@@ -145,16 +147,20 @@ class Scenario:
         return is_complete and all(each.subscribed <= claimed for each in runtimes)
 
     def _check_exit(self, ended: Exit) -> None:
-        """End the run if the application has failed. A zombie is expected to exit."""
-        is_expected = self._run.schedule is Schedule.FAULTS and (
-            isinstance(ended.error, Fenced | Superseded | Unreachable) or ended.error is None
-        )
-        if not ended.was_requested and not is_expected:
-            error = ended.error
-            if not isinstance(error, OnceflowError):
-                text = without_libraries("".join(traceback.format_exception(error)))
-                error = OnceflowError(f"A worker exited with code {ended.code}:\n{text}")
-            self._simulation.scheduler.abort(error)
+        """End the run if the application has failed.
+
+        After a fault, a worker may exit on purpose, for example as a zombie. Its restart must help.
+        """
+        if ended.was_requested:
+            return
+        self._exits += 1
+        error = ended.error
+        if not isinstance(error, OnceflowError):
+            text = without_libraries("".join(traceback.format_exception(error)))
+            error = OnceflowError(f"A worker exited with code {ended.code}:\n{text}")
+        elif self._run.schedule is Schedule.FAULTS and self._exits <= self._exits_max:
+            return
+        self._simulation.scheduler.abort(error)
 
     def _watch_variables(self) -> ChangeTracer:
         """Record the variables as they are after a start, and trace those of an experiment."""
