@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import partial
 
+from onceflow.errors import Unreachable
 from onceflow.simulation.faults import FaultKind, inject
 from onceflow.simulation.kafka import CommittedTransaction
 from onceflow.simulation.simulation import Problem, Simulation
@@ -130,6 +131,8 @@ class _Run:
     def _is_expected_exit(self, ended: Exit) -> bool:
         stopping = [agent.name for agent in self._plan.agents if agent.on_error == "stop"]
         message = str(ended.error)
+        if isinstance(ended.error, Unreachable) and "simulated database" in message:  # at startup
+            return any(fault.kind is FaultKind.SINK_OUTAGE for fault in self._plan.faults)
         if "start again, as a new instance" in message:  # a fenced worker exits by design
             return any(fault.kind in _SESSION_FAULTS for fault in self._plan.faults)
         return "choose another on_error" in message and any(name in message for name in stopping)
