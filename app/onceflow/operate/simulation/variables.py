@@ -55,7 +55,8 @@ class Variable:
     def reset(self) -> None:
         if self._counter is not None:
             numbers = self._counter.removeprefix("count(").removesuffix(")").split(",")
-            self._value = itertools.count(*(float(n) if "." in n else int(n) for n in numbers))
+            self._set(itertools.count(*(float(n) if "." in n else int(n) for n in numbers)))
+            return
         self._set(self._value)
         for container, saved in self._saved:
             _refill(container, saved)
