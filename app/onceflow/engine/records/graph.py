@@ -226,7 +226,8 @@ class Graph:
         self._renew()
         known = self._feeds.get(id(table))
         if known is None:
-            known = self._feeds[id(table)] = frozenset(self._fed_by(table, set()))
+            found = self._fed_by(table, set()) or self._context.partition_counts
+            known = self._feeds[id(table)] = frozenset(found)
         return known
 
     def find_causes(self) -> Mapping[str, Causes]:
@@ -279,18 +280,20 @@ class Graph:
             return {*(table.fed_by or ()), *table.followed}
         seen.add(id(table))
         found: set[str] = set()
+        has_writer = False
         for name, agent in self._agents.items():
             reached = self.connections(agent).tables if is_ours(agent.fun) else self.reached[name]
             if reached is None or any(each is table for each in reached):
                 found |= self._read_by(agent)
         for other in self._context.tables():
             callback = other.callback_function
-            if id(other) in seen or is_ours(callback):
+            if other is table or is_ours(callback):
                 continue
             reached = self._reach([callback])
             if reached is None or any(each is table for each in reached):
-                found |= self._fed_by(other, seen)
-        return found or {*self._context.partition_counts}
+                has_writer = True  # if it was seen, its topics were found on another path
+                found |= set() if id(other) in seen else self._fed_by(other, seen)
+        return found if found or has_writer else {*self._context.partition_counts}
 
     def _read_by(self, agent: Any) -> set[str]:
         """Return the topics whose records an agent gets, also behind several ``group_by``."""

@@ -271,3 +271,36 @@ async def test_the_backlog_flag_is_cleared_if_nothing_was_left_after_all(tmp_pat
         assert marker_of_orders(driver, 1).clock.has_due_left
         await driver.settle()
         assert not marker_of_orders(driver, 1).clock.has_due_left
+
+
+async def test_a_table_that_two_chained_callbacks_write_ignores_unrelated_topics(tmp_path):
+    app, closed = onceflow.App("shop", topic_partitions=1), []
+    rollup = app.Table("rollup", default=int, on_window_close=lambda _, n: closed.append(n))
+    totals = rollup.tumbling(100, grace=0)
+
+    def add_reminder(key, _):
+        totals[key] += 1
+
+    def add_window(key, count):
+        totals[key[0]] += count
+        reminders.set(key[0], at=key[1][1] + 1)
+
+    counts = app.Table("counts", default=int, on_window_close=add_window).tumbling(10, grace=0)
+    reminders = app.Timers("reminders", on_due=add_reminder)
+
+    @app.agent(app.topic("orders", key_type=str, value_type=int))
+    async def count(stream):
+        async for key, _ in stream.items():
+            counts[key] += 1
+
+    @app.agent(app.topic("unrelated", value_type=int))
+    async def ignore(stream):
+        async for _ in stream:
+            pass
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed("unrelated", 1, timestamp=1_700_000_000)
+        for at_s in (0, 500):
+            await driver.feed("orders", 1, key="ann", timestamp=1_700_000_000 + at_s)
+            await driver.settle()
+        assert closed == [2]
