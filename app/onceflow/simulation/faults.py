@@ -16,6 +16,7 @@ from random import Random
 from typing import Final, assert_never
 
 from onceflow.decisions.crash_points import CrashPoint
+from onceflow.limits import COMMIT_S_MAX
 from onceflow.simulation.kafka import Fate
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import Database
@@ -38,6 +39,10 @@ class FaultKind(StrEnum):
     COMMIT_RESPONSE_LOST = "commit_response_lost"
     COMMIT_REQUEST_LATE = "commit_request_late"
     """The client retries an EndTxn request, and the original arrives afterwards."""
+    UNKNOWN_COMMIT = "unknown_commit"
+    """The broker commits, but no response arrives before the client gives up."""
+    UNKNOWN_ABORT = "unknown_abort"
+    """The client gives up on a commit whose request has never reached the broker."""
     BROKER_OUTAGE = "broker_outage"
     NETWORK_PARTITION = "network_partition"
     """One worker cannot reach the broker."""
@@ -79,10 +84,20 @@ _AIMED_SHARE: Final = 0.7
 _DURATIONS_S: Final = (0.02, 0.02, 0.2, 0.2, 0.2, 1.0, 1.0, 4.0, 4.0, 12.0)
 """From shorter than a commit interval to longer than the default session timeout."""
 
+_LONG_DURATIONS_S: Final = {
+    FaultKind.PAUSE: (0.2, 1.0, 4.0, 8.0, 12.0, 12.0, 35.0),
+    FaultKind.NETWORK_PARTITION: (0.02, 0.2, 1.0, 4.0, 8.0, 12.0),
+    FaultKind.UNKNOWN_COMMIT: (COMMIT_S_MAX + 2,),
+    FaultKind.UNKNOWN_ABORT: (COMMIT_S_MAX + 2,),
+}
+"""For the kinds that are most dangerous when they outlast a session or a timeout."""
+
 _FATES: Final = {
     FaultKind.COMMIT_REQUEST_LOST: Fate.REQUEST_LOST,
     FaultKind.COMMIT_RESPONSE_LOST: Fate.RESPONSE_LOST,
     FaultKind.COMMIT_REQUEST_LATE: Fate.REQUEST_LATE,
+    FaultKind.UNKNOWN_COMMIT: Fate.RESPONSE_LOST,
+    FaultKind.UNKNOWN_ABORT: Fate.REQUEST_LOST,
 }
 
 
@@ -93,10 +108,10 @@ def draw_faults(
     chosen = [*random.choices(kinds, k=3), *({FaultKind.KILL} & {*kinds})]
     faults = [
         Fault(
-            random.choice(chosen),
+            kind := random.choice(chosen),
             round(random.uniform(0.0, duration_s), 3),
             random.randrange(workers),
-            random.choice(_DURATIONS_S),
+            random.choice(_LONG_DURATIONS_S.get(kind, _DURATIONS_S)),
             random.choice([*CrashPoint]).value if random.random() < _AIMED_SHARE else None,
         )
         for _ in range(random.choice((0, 1, 2, 2, 3, 5)))
@@ -172,6 +187,11 @@ class _Injection:
                 if process is None:
                     return nothing, nothing
                 return partial(network.disturb_next, process, "EndTxn", _FATES[kind]), nothing
+            case FaultKind.UNKNOWN_COMMIT | FaultKind.UNKNOWN_ABORT:
+                if process is None:
+                    return nothing, nothing
+                disturb = partial(network.disturb_all, process, "EndTxn")
+                return partial(disturb, _FATES[kind]), partial(disturb, None)
             case FaultKind.BROKER_OUTAGE:
                 return network.stop_broker, network.start_broker
             case FaultKind.NETWORK_PARTITION:

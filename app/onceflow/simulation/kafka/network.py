@@ -64,6 +64,7 @@ class Network:
         self.connections: dict[Connection, None] = {}
         self._isolated: list[Process] = []
         self._fates: dict[tuple[Process, str], list[Fate]] = {}
+        self._lasting_fates: dict[tuple[Process, str], Fate | None] = {}
 
     def stop_broker(self) -> None:
         """Break all connections and refuse new ones. The broker keeps its state."""
@@ -91,6 +92,10 @@ class Network:
         """Disturb the next request of a process that has this name, such as ``EndTxn``."""
         self._fates.setdefault((process, request), []).append(fate)
 
+    def disturb_all(self, process: Process, request: str, fate: Fate | None) -> None:
+        """Disturb every request of a process that has this name, until called with None."""
+        self._lasting_fates[process, request] = fate
+
     def is_reachable(self, process: Process) -> bool:
         """Return whether a process can connect to the broker."""
         return self.broker_started_s is not None and process not in self._isolated
@@ -103,6 +108,8 @@ class Network:
         """Return what goes wrong with a request that is being sent, if anything."""
         if self._fates and (fates := self._fates.get((process, request))):
             return fates.pop(0)
+        if self._lasting_fates and (fate := self._lasting_fates.get((process, request))):
+            return fate
         if self.loss and self.random.random() < self.loss:
             return self.random.choice((Fate.REQUEST_LOST, Fate.RESPONSE_LOST))
         return None
