@@ -120,6 +120,15 @@ class Environment:
     def reach(self, point: str) -> None:
         """Mark a named point in the code. The simulation counts it, and may inject a fault here."""
 
+    def limit(self, name: str, default: int) -> int:
+        """Return a limit on the work of one epoch.
+
+        The simulation lowers such limits by name, so that small inputs reach the code that carries
+        work over to the next epoch.
+        """
+        del name
+        return default
+
     def hostname(self) -> str:
         return socket.gethostname()
 

@@ -29,6 +29,7 @@ class SimulatedEnvironment(Environment):
         clock_read_s: The virtual time that passes with each reading of the monotonic clock. It
             stands for the computation between two readings, so that time slices expire.
         on_reach: Called with each named point that the code reaches, on the thread that reaches it.
+        limits: Replacements for the engine's limits on the work of one epoch, by name.
         loses_buffered_writes: Whether a killed process may lose writes that its stores buffer.
     """
 
@@ -39,6 +40,7 @@ class SimulatedEnvironment(Environment):
         self.sleep = scheduler.sleep
         self.clock_read_s = 0.000001
         self.on_reach: list[Callable[[str], None]] = []
+        self.limits: dict[str, int] = {}
         self.loses_buffered_writes = True
         self._scheduler = scheduler
         self._kafka = kafka
@@ -119,6 +121,9 @@ class SimulatedEnvironment(Environment):
         self._scheduler.count(f"point.{point}")
         for listener in [*self.on_reach]:
             listener(point)
+
+    def limit(self, name: str, default: int) -> int:
+        return self.limits.get(name, default)
 
     def hostname(self) -> str:
         return "simulated-host"

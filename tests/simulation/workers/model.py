@@ -264,6 +264,7 @@ class Plan:
         history_s: how long the versioned table keeps replaced values.
         is_bounded: whether the only worker closes all windows at the end, as ``--until-end`` does.
         cleanups_s: when the brokers apply retention and compaction.
+        limits: lowered limits on the work of one epoch; see `Environment.limit`.
     """
 
     seed: int
@@ -287,6 +288,7 @@ class Plan:
     state_edit: StateEdit | None = None
     cleanups_s: tuple[float, ...] = ()
     faults: tuple[Fault, ...] = ()
+    limits: tuple[tuple[str, int], ...] = ()
 
     @property
     def skips_failed_callbacks(self) -> bool:

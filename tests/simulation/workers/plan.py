@@ -41,6 +41,10 @@ from simulation.workers.program import describe
 from simulation.workers.simplify import simplifications
 
 __all__ = ["Plan", "describe", "draw_plan", "simplifications"]
+from simulation.workers.themes import THEMES
+
+THEME_EVERY = 4
+"""One seed in so many takes its program from a theme."""
 
 HISTORICAL_AGE_S = 5_000
 """The age of historical input. It leaves room for a sentinel record that is not in the future."""
@@ -54,6 +58,9 @@ POLICIES = ("retry", "retry", "retry", "wait", "dead_letter", "dead_letter", "sk
 SINKS = (*[Sink.TWO_PHASE] * 4, *Sink)
 ERRORS = (Error.VALUE_ERROR, Error.OS_ERROR, Error.TIMEOUT, *Error)
 JOIN_INTERVALS_S = ((-2, 6), (-2, 6), (0, 0), (0, 5), (-5, 0), (2, 6), (-6, -2), (0, 30))
+
+LIMITS = ("scanned_rows", "due_rows", "joined_rows", "foreign_key_bytes", "backfilled_rows")
+"""The names that the engine passes to `Environment.limit`."""
 
 SAVEPOINT_STEPS = (Step.COUNT, Step.LIST, Step.NESTED, Step.GLOBAL)
 """Steps that a savepoint can roll back, so that a failure needs no abort."""
@@ -75,6 +82,8 @@ SEQUENTIAL_STEPS = (
 def draw_plan(seed: int) -> Plan:
     """Return the plan of a seed."""
     rng = Random(f"plan {seed}")
+    if seed % THEME_EVERY == THEME_EVERY - 1:
+        return THEMES[seed // THEME_EVERY % len(THEMES)](rng, _draw_plain_plan(rng, seed))
     features = {each for each in (*Step, *Error) if rng.random() < 0.6}
     workers = rng.choice((1, 1, 2, 2, 2, 3))
     agents = [_draw_agent(rng, f"g{n}", features) for n in range(rng.choice((1, 1, 2, 2, 3)))]
@@ -108,9 +117,33 @@ def draw_plan(seed: int) -> Plan:
         cleanups_s=tuple(sorted(rng.uniform(0, 3 * duration_s) for _ in range(rng.randrange(3)))),
         faults=tuple(draw_faults(rng, workers, duration_s)) if rng.random() < 0.8 else (),
     )
+    plan = replace(plan, limits=_draw_limits(Random(f"limits {seed}")))
     if rng.random() < 0.2 and _has_only_own_readers(plan):
         plan = replace(plan, settings=plan.settings | {"on_error": "skip"})
     return _with_downstream_window(rng, _with_state_access(rng, plan, duration_s))
+
+
+def _draw_plain_plan(rng: Random, seed: int) -> Plan:
+    """Return a plan with well-formed records in topic a, for which a theme chooses the agents."""
+    workers = rng.choice((1, 1, 2))
+    plan = Plan(
+        seed=seed,
+        agents=(Agent("g0", Source.A, Style.PLAIN, ()),),
+        records=(),
+        settings=_draw_settings(rng),
+        workers=workers,
+        partitions=rng.choice((workers, 2)),
+        has_static_membership=rng.random() < 0.5,
+        faults=tuple(draw_faults(rng, workers, 1)),
+    )
+    records = _draw_records(rng, plan, 1)
+    return replace(
+        plan, records=tuple(replace(e, is_malformed=False, reader=None) for e in records)
+    )
+
+
+def _draw_limits(rng: Random) -> tuple[tuple[str, int], ...]:
+    return tuple((name, rng.choice((1, 2, 3))) for name in LIMITS if rng.random() < 0.3)
 
 
 def _draw_settings(rng: Random) -> dict[str, int | str]:

@@ -72,7 +72,7 @@ def describe(plan: Plan) -> str:
     lines.append(
         f"# sleep_share={plan.sleep_share} callback_s={plan.callback_s} "
         f"callback_failure_share={plan.callback_failure_share} cleanups_s={plan.cleanups_s} "
-        f"is_bounded={plan.is_bounded}"
+        f"is_bounded={plan.is_bounded} limits={dict(plan.limits)}"
     )
     lines += [
         f"# {agent.name} fails on {each.record} before {failure_place(agent, each)}: "

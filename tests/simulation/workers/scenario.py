@@ -106,6 +106,7 @@ class _Run:
         )
         ProtocolChecker(simulation, database, is_undisturbed=is_undisturbed).start()
         simulation.on_log.append(self._ledger.add_log)
+        simulation.environment.limits = dict(plan.limits)
         simulation.is_expected_exit = self._is_expected_exit
         for number in range(plan.workers):
             worker_id = f"static-{number}" if plan.has_static_membership else None

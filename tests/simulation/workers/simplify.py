@@ -27,6 +27,7 @@ SIMPLEST_VALUES = {
     "is_bounded": False,
     "queries": (),
     "cleanups_s": (),
+    "limits": (),
     "partitions": 1,
     "has_static_membership": False,
     "sleep_share": 0.0,

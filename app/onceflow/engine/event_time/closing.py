@@ -34,6 +34,7 @@ from onceflow.engine.event_time.due_rows import MORE, Due
 from onceflow.engine.records.sender import sender_of
 from onceflow.engine.stores.by_clock import Clock
 from onceflow.engine.stores.stored_table import StoredTable
+from onceflow.environment import env
 from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
 from onceflow.observe import catalogue
 
@@ -169,7 +170,7 @@ class _InOrder:
         At least one callback runs for all tasks together, besides the first ``called_before``,
         which were for other tables.
         """
-        for _ in range(EXPIRED_ROWS_PER_EPOCH):
+        for _ in range(env.limit("due_rows", EXPIRED_ROWS_PER_EPOCH)):
             if callbacks.called > called_before and callbacks.is_over:
                 break
             if not await self.close_next(callbacks):
@@ -227,7 +228,7 @@ async def _close_in_order(tasks: Sequence[_InOrder], closing: Closing, callbacks
     queue = [(each.turn, n) for n, each in enumerate(tasks) if each.turn]
     heapify(queue)
     until_ms = min([closing.until_ms, *(each.agenda.known_ms() for each in tasks)])
-    for _ in range(len(tasks) * EXPIRED_ROWS_PER_EPOCH):
+    for _ in range(len(tasks) * env.limit("due_rows", EXPIRED_ROWS_PER_EPOCH)):
         if not queue or queue[0][0].due_ms > until_ms:
             return until_ms
         (due_ms, _), number = queue[0]

@@ -56,6 +56,7 @@ from onceflow.engine.stores.follow import misplaced
 from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.engine.stores.table_codec import PlainCodec
 from onceflow.engine.stores.table_partition import Cell, TablePartition
+from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError, SerializationError
 from onceflow.ids import TaskId
 from onceflow.kafka.partitioner import partition_for
@@ -199,7 +200,7 @@ class _Answers:
         """Add answers for the earlier askers of a changed row; return the askers that are left."""
         for place, (start, stop) in enumerate(stretches, 1):
             for row_key, version in askers.store.scan(askers.codec.name, start, stop):
-                if self.size_bytes >= TOLD_BYTES_MAX:
+                if self.size_bytes >= env.limit("foreign_key_bytes", TOLD_BYTES_MAX):
                     return ((row_key, stop), *stretches[place:])
                 cell = askers.by_store_key.get(row_key)
                 if cell is None or not cell.dirty:

@@ -29,6 +29,7 @@ from onceflow.decisions.joins import (
 from onceflow.engine.event_time.due_rows import DueWindows
 from onceflow.engine.event_time.grace_table import GracePartition
 from onceflow.engine.stores.seal import SealedRows
+from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.state.joined_rows import Block, Waiting, pack_block, unpack_block
 from onceflow.state.keys import (
@@ -419,12 +420,16 @@ class DueBlocks(DueWindows):
     def take(self, row_key: bytes) -> None:
         """Delete a block, as far as the epoch may."""
         del self.stored[row_key]
-        self.closed += self.part.delete_block(row_key, JOINED_ROWS_PER_EPOCH - self.closed)
+        self.closed += self.part.delete_block(row_key, self._rows_max - self.closed)
 
     def finish(self, *, is_left: bool) -> None:
         """Let the next epoch go on at once if this one had no time for all, or too many rows."""
         del is_left
-        self.part.expiry.backlog = bool(self.stored) or self.closed >= JOINED_ROWS_PER_EPOCH
+        self.part.expiry.backlog = bool(self.stored) or self.closed >= self._rows_max
+
+    @property
+    def _rows_max(self) -> int:
+        return env.limit("joined_rows", JOINED_ROWS_PER_EPOCH)
 
 
 def _check_sides(join: str, stored: bytes | None, sides: Mapping[str, list[Side]]) -> None:

@@ -32,6 +32,7 @@ from onceflow.engine.stores.seal import produce_all
 from onceflow.engine.stores.stored_table import StoredTable, TableKind
 from onceflow.engine.stores.table_codec import PlainCodec
 from onceflow.engine.stores.table_partition import Cell, TablePartition
+from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.ids import Incarnation, Partition, TaskId
 from onceflow.observe import catalogue
@@ -406,8 +407,9 @@ class PassingPartition(RowPartition):
 
     def pass_by(self, rows: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
         """Return as many rows as an epoch takes, and record the key that they reach."""
-        some = list(islice(rows, BEGUN_ROWS_MAX))
-        self.reach(some[-1][0] if len(some) == BEGUN_ROWS_MAX else None)
+        rows_max = env.limit("backfilled_rows", BEGUN_ROWS_MAX)
+        some = list(islice(rows, rows_max))
+        self.reach(some[-1][0] if len(some) == rows_max else None)
         return some
 
     def reach(self, last: bytes | None) -> None:
@@ -445,7 +447,7 @@ class JoinState(PassingPartition):
         start = self.reached
         if start is None:
             return changed, {}
-        name, most = self.codec.name, BEGUN_ROWS_MAX
+        name, most = self.codec.name, env.limit("backfilled_rows", BEGUN_ROWS_MAX)
         stored = [
             list(islice(part.store.scan_keys(part.codec.name, start or None), most))
             for part in tables

@@ -20,6 +20,7 @@ import orjson
 
 from onceflow.decisions.clocks import latest_known
 from onceflow.decisions.grace import judging_ms
+from onceflow.environment import env
 from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
 
 if TYPE_CHECKING:
@@ -153,10 +154,9 @@ class Expiry:
         if horizon <= self.floor:
             self.backlog = False
             return []
-        rows = list(
-            islice(self.store.scan(self.table, self.floor or None, horizon), EXPIRED_ROWS_PER_EPOCH)
-        )
-        self.backlog = len(rows) == EXPIRED_ROWS_PER_EPOCH
+        rows_max = env.limit("scanned_rows", EXPIRED_ROWS_PER_EPOCH)
+        rows = list(islice(self.store.scan(self.table, self.floor or None, horizon), rows_max))
+        self.backlog = len(rows) == rows_max
         self._found_up_to = rows[-1][0] + b"\x00" if self.backlog else horizon
         return rows
 
