@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import random
-from collections import Counter
 from operator import itemgetter
 
 import onceflow
@@ -134,12 +132,3 @@ async def commit_at_any_moment(driver, random_):
             await runtime_of(driver._app).tasks.clocks.look()
         if inbox.is_open:
             inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
-
-
-def missed(driver, topic):
-    """Pairs of key and window that records in a late topic missed."""
-    return Counter(
-        (record.key.decode(), int(start))
-        for record in driver.outputs(topic)
-        for start, _ in json.loads(dict(record.headers)["onceflow-late-windows"])
-    )
