@@ -33,6 +33,11 @@ def test_a_module_that_is_already_imported_cannot_be_mutated():
         Mutation("name", "", Edit("ids", "a", "c")).install()
 
 
+def test_a_sweep_finds_a_fault_only_with_its_mutation():
+    failure, seeds, _ = search("no-scan")
+    assert (failure.problems[0][0], seeds) == ("stalled", 1)
+
+
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", MUTATIONS)

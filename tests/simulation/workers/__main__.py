@@ -36,6 +36,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     add("--shrink-s", type=float, default=SHRINK_S, help="time limit for shrinking")
     add("--log", action="store_true", help="run the first seed, and print its plan and events")
     add("--plan", type=Path, help="run this shrunk plan with the first seed")
+    add("--scenario", help="run this scenario of directed.py with the first seed")
     add("--mutation", "--broken", metavar="NAME", help="put one known fault into the engine")
     add("--mutations", nargs="*", metavar="NAME", help="check that known faults are found")
     add("--results", type=Path, default=RESULTS, help="append a line of JSON for each seed")
@@ -48,11 +49,11 @@ def print_problems(outcome: Outcome) -> None:
 
 
 def repeat(options: argparse.Namespace, engine: dict) -> bool:
-    """Run one seed or plan."""
-    request = {"seed": options.first, "is_verbose": options.log}
+    """Run one seed, plan or directed scenario."""
+    request = {"seed": options.first, "is_verbose": options.log, "scenario": options.scenario}
     if options.plan:
         request["plan"] = json.loads(options.plan.read_text())
-    else:
+    elif not options.scenario:
         print(describe(draw_plan(options.first)), flush=True)
     [outcome] = run_requests([request], **engine)
     print_problems(outcome)
@@ -118,7 +119,7 @@ def main(arguments: list[str]) -> int:
         if options.mutations is not None:
             return int(not mutations.hunt(options.mutations, options.first, options.jobs))
         engine = mutations.subprocess_options(options.mutation)
-    run = repeat if options.log or options.plan else sweep
+    run = repeat if options.log or options.plan or options.scenario else sweep
     return int(not run(options, engine))
 
 

@@ -6,6 +6,7 @@ Each runs one small program on real workers. The seed varies only the timing.
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -16,6 +17,7 @@ from onceflow.decisions import branches
 from onceflow.decisions.crash_points import CrashPoint
 from onceflow.engine.delivery.branch_resolution import scan_branches
 from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.errors import ParticipantUnavailable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import COMMIT_S_MAX
 from onceflow.simulation.kafka import Fate
@@ -31,9 +33,11 @@ EXPIRY_S = SESSION_S + 4
 """The time after which other workers have the partitions of one that is cut off."""
 PATIENCE_S = 100
 
+_RECOVERY_POINTS = (CrashPoint.AFTER_FENCE, CrashPoint.AFTER_RAISE, CrashPoint.BEFORE_CLAIM)
+
 
 class Script:
-    """A program that copies numbers to a topic and to a two-phase sink, and steps to disturb it."""
+    """A program that copies numbers to a table, a topic and a sink, and steps to disturb it."""
 
     def __init__(self, simulation: Simulation, partitions: int = 1) -> None:
         self.simulation = simulation
@@ -52,12 +56,14 @@ class Script:
             APP_ID, topic_partitions=self._partitions, session_timeout_ms=SESSION_S * 1000
         )
         out = app.topic("out", value_serializer="json")
+        counts = app.Table("counts", default=int)
         self._sinks.append(self.database.sink("two_phase"))
 
         @app.agent(app.topic("a", value_serializer="json"), sink=self._sinks[-1:])
         async def copy(stream):
             async for number in stream:
-                await out.send(value=number)
+                counts[str(number)] += 1
+                await out.send(value=[number, counts[str(number)]])
                 await asyncio.sleep(0.05)  # The transaction stays open for a while.
                 if number > 0:
                     yield {"number": number}
@@ -74,7 +80,7 @@ class Script:
         workers = [self.start_worker() for _ in range(size)]
         self.simulation.sleep(2)
         self.append()
-        self.wait(self._is_done)
+        self.wait(self.is_done)
         return workers
 
     def append(self, sign: int = 1) -> None:
@@ -114,11 +120,11 @@ class Script:
     def finish(self) -> None:
         """Append more numbers, and check that each number has its effects exactly once."""
         self.append()
-        self.wait(self._is_done)
-        sent = [int(each.value) for each in self.simulation.kafka.records("out")]
+        self.wait(self.is_done)
+        sent = [tuple(json.loads(each.value)) for each in self.simulation.kafka.records("out")]
         rows = [row["number"] for row in self.database.rows]
         for problem in (
-            *compare("send", sent, self._numbers),
+            *compare("send and count", sent, [(each, 1) for each in self._numbers]),
             *compare("two_phase sink", rows, [each for each in self._numbers if each > 0]),
         ):
             self.simulation.report(*problem)
@@ -126,21 +132,38 @@ class Script:
     def has_read_all(self) -> bool:
         return not self.simulation.kafka.lag(APP_ID, ["a"])
 
-    def _is_done(self) -> bool:
+    def is_done(self) -> bool:
         return bool(self.simulation.problems) or (
             self.has_read_all() and not self.database.prepared
         )
 
 
 def late_duplicate_commit(simulation: Simulation) -> None:
-    """A duplicate of EndTxn arrives while later transactions are open."""
+    """A duplicate of EndTxn arrives while a later transaction has its output, but no offsets."""
     script = Script(simulation)
     [worker] = script.start_group(1)
     script.network.disturb_next(worker.process, "EndTxn", Fate.REQUEST_LATE)
-    script.network.lateness_s = (0.4, 0.5, 0.6, 0.7)
-    for _ in range(20):
+    script.network.lateness_s = (1.5,)
+    for _ in range(2):  # The worker has two producers, and uses them in turn.
         script.append()
-        simulation.sleep(0.04)
+        script.wait(script.has_read_all)
+        simulation.sleep(0.3)
+    script.once(CrashPoint.BEFORE_SEND_OFFSETS, lambda _: simulation.sleep(2))
+    script.finish()
+
+
+def kill_at_each_step(simulation: Simulation) -> None:
+    """A worker is killed at each step of a commit, and its successor at a step of the recovery."""
+    script = Script(simulation)
+    script.start_group(1)
+    points, random = [*CrashPoint], simulation.scheduler.random("script")
+    for point in points[: points.index(CrashPoint.AFTER_FINISH) + 1]:
+        killed = script.once(point, Worker.kill)
+        script.append()
+        script.wait(killed.__len__)
+        if random.random() < 0.3:
+            script.once(random.choice(_RECOVERY_POINTS), Worker.kill)
+        script.wait(script.is_done)
     script.finish()
 
 
@@ -204,7 +227,7 @@ def partition_lost(simulation: Simulation) -> None:
 
 def kill_with_unfinished_rows(simulation: Simulation) -> None:
     """A worker commits an epoch without rows while the sink is down, and is then killed."""
-    script = Script(simulation, partitions=2)
+    script = Script(simulation)
     [worker] = script.start_group(1)
     script.once(CrashPoint.BEFORE_FINISH, lambda _: setattr(script.database, "is_available", False))
     for sign in (1, -1):
@@ -212,6 +235,18 @@ def kill_with_unfinished_rows(simulation: Simulation) -> None:
         simulation.sleep(0.5)
     worker.kill()
     script.database.is_available = True
+    script.finish()
+
+
+def prepare_response_lost(simulation: Simulation) -> None:
+    """The sink prepares an epoch, but the connection breaks before it responds."""
+    script = Script(simulation)
+    script.start_group(1)
+
+    def disconnect(_: Worker) -> None:
+        raise ParticipantUnavailable("the connection broke")
+
+    script.once(CrashPoint.DURING_PREPARE, disconnect)
     script.finish()
 
 
@@ -287,7 +322,8 @@ SCENARIOS = {
     each.__name__: each
     for each in (
         *(late_duplicate_commit, unknown_outcome, zombie_sends_claim, zombie_commits_claim),
-        *(partition_lost, kill_with_unfinished_rows, sink_loses_rows),
+        kill_at_each_step,
+        *(partition_lost, kill_with_unfinished_rows, prepare_response_lost, sink_loses_rows),
         *(scan_finds_orphan, scan_during_commit, scan_during_claim),
     )
 }

@@ -229,7 +229,7 @@ def _is_caused_by_faults(plan: Plan, agent: Agent, error: str) -> bool:
         return any(fault.kind is FaultKind.PAUSE for fault in plan.faults)
     # A record is taken for a poison pill when its partition has lost several owners in a row.
     losses = len(plan.faults) + sum(fault.kind is FaultKind.STALE_DISK for fault in plan.faults)
-    return "the process died" in error and losses > agent.retries_max
+    return "the process died" in error and losses > max(1, agent.retries_max)
 
 
 def _dropped_positions(ledger: Ledger, agent: Agent) -> set[Any]:

@@ -58,6 +58,8 @@ class ProtocolChecker:
         if name.endswith(WRITER):
             self._last.clear()  # The operator's command has checked that no worker is running.
             return
+        if not transaction.offsets and any(each.topic == "out" for each in transaction.records):
+            self._simulation.report("INV-EPOCH-1: output committed without offsets", name)
         markers = {partition: parse(at.metadata) for partition, at in transaction.offsets.items()}
         producer_epoch = self._simulation.kafka.producer_epoch(name)
         for partition, marker in markers.items():

@@ -267,7 +267,11 @@ async def delay(value):
 stream.add_processor(delay)
 """
     + _TAKE_LOOP,
-    Style.BATCHES: "async for batch in stream.batches():\n    values = {decode}\n{body}",
+    Style.BATCHES: """\
+async for batch in stream.batches():
+    await service.sleep("batch")
+    values = {decode}
+{body}""",
 }
 
 AHEAD_CODE = {

@@ -7,6 +7,7 @@ until a seed fails. The files on disk never change.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from contextlib import closing
 from itertools import count
@@ -23,6 +24,9 @@ VARIABLE = "ONCEFLOW_MUTATION"
 HUNT_S = 300.0
 """The CPU time within which a sweep must find a mutation. Unlike elapsed time, it hardly depends
 on what else the machine does."""
+
+_MISTAKES = re.compile(r"\b(Attribute|Import|Name|Type)Error\b")
+"""Errors that show a mistake in a mutation, and not the fault that it stands for."""
 
 _CRASH_S = 5.0
 """What a run that crashed counts for, because it reports no CPU time."""
@@ -51,6 +55,8 @@ def search(name: str, first_seed: int = 0, jobs: int = 1, limit_s: float = HUNT_
         for outcome in outcomes:
             seeds, cpu_s = seeds + 1, cpu_s + (outcome.cpu_s or _CRASH_S)
             if outcome.problems and _passes_unchanged(outcome.seed, scenario):
+                if any(_MISTAKES.search(detail) for _, detail in outcome.problems):
+                    raise RuntimeError(f"Mutation {name} does not fit the code: {outcome.problems}")
                 return Search(outcome, seeds, cpu_s)
             if cpu_s > limit_s:
                 break

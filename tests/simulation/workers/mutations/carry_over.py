@@ -44,7 +44,10 @@ def carry_over(gate, with_rows):
 def suspended_if_carried(running, gate):
     from onceflow.engine.records.event import current_record
 
-    steps, error = running.__await__(), None
+    async def run():
+        await running
+
+    steps, error = run(), None
     while True:
         try:
             awaited = steps.send(None) if error is None else steps.throw(error)

@@ -102,11 +102,6 @@ _TRANSACTIONS = (
         ),
     ),
     Mutation(
-        "refused-offsets-committed",
-        "A transaction is committed although the group has refused its offsets.",
-        Edit(JOBS, "return ev.OffsetsRefused(effect.commit_epoch)", "return None"),
-    ),
-    Mutation(
         "no-rewind",
         "The records of an aborted epoch are not read again.",
         Edit(EPOCHS, "self.is_rewind_due = True", "pass"),
@@ -122,7 +117,7 @@ _TRANSACTIONS = (
     ),
     Mutation(
         "store-before-commit",
-        "The state store is written before Kafka has decided.",
+        "The state store is written before Kafka has decided, which breaks INV-STATE-1.",
         Edit(
             DRIVER, "self.holding = self", "self.transactions.work = self.work; self.holding = self"
         ),
@@ -135,6 +130,7 @@ _TRANSACTIONS = (
             "        crash(CrashPoint.BEFORE_COMMIT)\n",
         ),
         Edit("engine.commit.open_epoch", "self.tasks.apply(sealed, held)", "pass"),
+        scenario="kill_at_each_step",
     ),
 )
 
@@ -195,6 +191,7 @@ _SINKS = (
             "BranchPhase.NONE\n        return []",
         ),
         _NO_SCAN,
+        scenario="prepare_response_lost",
     ),
     Mutation(
         "no-sink-fencing",

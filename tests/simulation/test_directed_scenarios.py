@@ -1,0 +1,19 @@
+"""Exactly-once holds in scripted interleavings of the commit protocol.
+
+`simulation.workers.protocol` checks INV-TAKEOVER-4, INV-2PC-4 and INV-2PC-5 in each of them. A store
+that is ahead of Kafka (INV-STATE-1) would count a number twice after a kill.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from simulation.workers.directed import SCENARIOS
+from simulation.workers.sweep import run_requests
+
+
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 30), marks=pytest.mark.long)])
+def test_every_scenario_gives_exact_results(seeds: range):
+    requests = [{"seed": seed, "scenario": name} for name in SCENARIOS for seed in seeds]
+    outcomes = zip(requests, run_requests(requests), strict=True)
+    assert [(request, outcome.problems) for request, outcome in outcomes if outcome.problems] == []

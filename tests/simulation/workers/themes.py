@@ -1,0 +1,146 @@
+"""Small programs that concentrate on one risky combination of features.
+
+A fault that needs four or five particular features appears in one of thousands of freely drawn
+programs. So some seeds take their agents from a theme. Each theme receives a plan with input,
+faults and settings, and keeps whatever does not matter to it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from itertools import chain
+from random import Random
+
+from onceflow.decisions.crash_points import CrashPoint
+from onceflow.simulation.faults import Fault, FaultKind
+from simulation.workers.library import passes_filter
+from simulation.workers.model import (
+    ALWAYS,
+    Agent,
+    Error,
+    Failure,
+    Plan,
+    Record,
+    Sink,
+    Source,
+    Step,
+    Style,
+)
+
+
+def slow_calls(rng: Random, plan: Plan) -> Plan:
+    """Calls time out while a commit is due, before the record's first effect or after a yield."""
+    steps = rng.choice(
+        ((Step.ROW, Step.SLEEP, Step.SEND), (Step.FALLBACK, Step.SEND), (Step.SLEEP, Step.SEND))
+    )
+    agent = _agent(
+        *steps,
+        on_error=rng.choice(("retry", "dead_letter")),
+        failures=_failures(rng, plan, Step.SEND, Error.TIMEOUT, rng.choice((1, ALWAYS))),
+    )
+    return _with_short_epochs(replace(plan, agents=(agent,), sleep_share=0.5))
+
+
+def slow_reads(rng: Random, plan: Plan) -> Plan:
+    """An agent awaits between a read and a write while timers are due, or in a key function."""
+    agent = _agent(Step.BALANCE, Step.TIMER, source=rng.choice((Source.A, Source.ASYNC_GROUP_BY)))
+    return _with_short_epochs(replace(plan, agents=(agent,), sleep_share=0.5, grace_s=0))
+
+
+def overtaken_records(rng: Random, plan: Plan) -> Plan:
+    """A record fails without effects, after another actor has finished a later one."""
+    records = _bursts(plan, range(24), size=2)
+    failures = tuple(Failure(each.id, Step.SEND, Error.OS_ERROR, 1) for each in records[::2])
+    agent = _agent(Step.SLEEP, Step.SEND, concurrency=rng.choice((2, 4)), failures=failures)
+    settings = {"retry_backoff_ms": 100}
+    return replace(plan, agents=(agent,), records=records, sleep_share=0.8, settings=settings)
+
+
+def overtaken_batches(rng: Random, plan: Plan) -> Plan:
+    """A batch has a malformed record, and fails after another actor has finished a later batch."""
+    agent = _agent(Step.SEND, style=Style.BATCHES, concurrency=2)
+    bursts = enumerate(_bursts(plan, range(120), size=4))
+    records = tuple(replace(each, is_malformed=index % 4 == 1) for index, each in bursts)
+    # The commit after a burst is due while the rest of the failed batch is processed again.
+    settings = {"run_records": 2, "commit_interval_ms": rng.choice((270, 300))}
+    return replace(plan, agents=(agent,), records=records, sleep_share=0.9, settings=settings)
+
+
+def failing_lists(rng: Random, plan: Plan) -> Plan:
+    """The last record of a burst is dead-lettered while ``take()`` holds the one before it."""
+    numbers = rng.sample(range(1000), 100)
+    dropped = [each for each in numbers if not passes_filter(f"a{each}")]
+    kept = [each for each in numbers if each not in dropped]
+    # The filter drops the first record of each burst, so the second one is blamed without a retry.
+    records = _bursts(plan, chain.from_iterable(zip(dropped[:15], kept, strict=False)), size=2)
+    failures = tuple(Failure(each.id, "end", Error.OS_ERROR, ALWAYS) for each in records[1::2])
+    agent = _agent(Step.SEND, style=Style.FILTER_TAKE, on_error="dead_letter", failures=failures)
+    return _with_short_epochs(replace(plan, agents=(agent,), records=records))
+
+
+def healthy_neighbour(rng: Random, plan: Plan) -> Plan:
+    """One agent retries or stops, the worker is killed, and another agent has no retries."""
+    on_error = rng.choice(("retry", "retry", "stop"))
+    failures = _failures(rng, plan, "end", Error.OS_ERROR, 3)[: 1 if on_error == "stop" else None]
+    failing = _agent(Step.SEND, Step.SLEEP, on_error=on_error, failures=failures)
+    healthy = _agent(Step.TASK, name="g1", on_error="dead_letter", retries_max=0, concurrency=4)
+    kill = Fault(FaultKind.KILL, rng.uniform(0, 0.5), 0, 0.02, CrashPoint.AFTER_APPLY.value)
+    return replace(plan, agents=(failing, healthy), sleep_share=0.5, faults=(kill,))
+
+
+def rejected_rows(rng: Random, plan: Plan) -> Plan:
+    """A sink rejects rows after the seal: those of one of two agents, or all that fill a table."""
+    if rng.random() < 0.5:
+        failures = _failures(rng, plan, "end", Error.REJECTED_ROW, ALWAYS)
+        agents = _agent(Step.ROW, failures=failures), _agent(Step.ROW, name="g1")
+        return replace(plan, agents=agents)
+    records = plan.records[:3]
+    failures = tuple(Failure(each.id, "end", Error.REJECTED_ROW, ALWAYS) for each in records)
+    agent = _agent(Step.EXPIRING, Step.ROW, failures=failures)
+    return replace(plan, agents=(agent,), records=records)
+
+
+def backlog(rng: Random, plan: Plan) -> Plan:
+    """All input is there at the start, and makes more timers or windows due than an epoch has."""
+    step = rng.choice((Step.DEADLINE, Step.DOWNSTREAM, Step.DOWNSTREAM))
+    return replace(
+        plan,
+        agents=(_agent(step),),
+        records=tuple(replace(each, at_s=0) for each in plan.records),
+        partitions=1 if step is Step.DEADLINE else 3,
+        grace_s=0 if step is Step.DEADLINE else 500,
+        callback_s=0 if step is Step.DEADLINE else 0.2,
+        faults=rng.choice(((), plan.faults)),
+    )
+
+
+THEMES = (
+    *(slow_calls, backlog, overtaken_records, rejected_rows),
+    *(healthy_neighbour, failing_lists, slow_reads, overtaken_batches),
+)
+
+
+def _agent(*steps: Step, **options) -> Agent:
+    sinks = (Sink.TWO_PHASE,) * (Step.ROW in steps)
+    return replace(Agent("g0", Source.A, Style.PLAIN, steps, sinks=sinks), **options)
+
+
+def _failures(
+    rng: Random, plan: Plan, before: str, error: Error, times: int
+) -> tuple[Failure, ...]:
+    """Return failures on a quarter of the records."""
+    records = rng.sample(plan.records, len(plan.records) // 4)
+    return tuple(Failure(each.id, str(before), error, times) for each in records)
+
+
+def _bursts(plan: Plan, numbers: Iterable[int], size: int) -> tuple[Record, ...]:
+    """Return records of one key, which arrive in bursts with time for a commit in between."""
+    return tuple(
+        replace(plan.records[0], id=f"a{number}", at_s=0.25 * (1 + index // size))
+        for index, number in enumerate(numbers)
+    )
+
+
+def _with_short_epochs(plan: Plan) -> Plan:
+    return replace(plan, settings=plan.settings | {"commit_interval_ms": 5})
