@@ -1,7 +1,7 @@
 """Exactly-once holds in scripted interleavings of the commit protocol.
 
-`simulation.workers.protocol` checks INV-TAKEOVER-4, INV-2PC-4 and INV-2PC-5 in each of them. A store
-that is ahead of Kafka (INV-STATE-1) would count a number twice after a kill.
+`simulation.workers.protocol` checks INV-TAKEOVER-4, INV-2PC-4 and INV-2PC-5 in each of them. A
+store that is ahead of Kafka (INV-STATE-1) would count a number twice after a kill.
 """
 
 from __future__ import annotations

@@ -96,6 +96,10 @@ def passes_filter(item_id: str) -> bool:
     return weight(item_id) % 4 != 0
 
 
+def call_hangs(tag: str) -> bool:
+    return weight(tag) % 5 == 0
+
+
 def failure_of(agent: Agent, item_id: str) -> Failure | None:
     """Return how an agent fails on an item. A pair fails like its first record."""
     record = item_id.partition("+")[0]
@@ -147,7 +151,7 @@ class Service:
 
     async def unreliable_call(self, item: Item) -> None:
         """Return immediately, or never for one item in five."""
-        if item.weight % 5 == 0:
+        if call_hangs(item.tag):
             self.events["fallback"] += 1
             await asyncio.sleep(FOREVER_S)
 

@@ -25,6 +25,7 @@ from simulation.workers.model import (
     WINDOW_S,
     Agent,
     Step,
+    Style,
 )
 from simulation.workers.oracle import Processed, compare, table_writes, tag_of
 
@@ -269,7 +270,14 @@ def _clock_s(ledger: Ledger, agent: Agent, step: Step, output: Output) -> float:
 
 def _watermarks_ms(ledger: Ledger, agent: Agent, deliveries: list[Delivery]) -> dict[str, int]:
     """Return per tag a lower bound of the watermark before the record, where one is promised."""
-    if agent.source not in DIRECT_SOURCES or len(ledger.plan.agents) > 1:
+    # Another agent may hold the watermark back if it is slow, fails, or reads another topic.
+    is_kept_up_with = all(
+        (each.source, each.steps, each.style, each.failures, each.concurrency)
+        == (agent.source, (Step.SEND,), Style.TAKE, (), 1)
+        for each in ledger.plan.agents
+        if each is not agent
+    )
+    if agent.source not in DIRECT_SOURCES or not is_kept_up_with:
         return {}
     watermarks_ms, latest_ms = {}, Counter[int]()
     for each in deliveries:

@@ -14,7 +14,7 @@ from random import Random
 
 from onceflow.decisions.crash_points import CrashPoint
 from onceflow.simulation.faults import Fault, FaultKind
-from simulation.workers.library import passes_filter
+from simulation.workers.library import call_hangs, passes_filter
 from simulation.workers.model import (
     ALWAYS,
     Agent,
@@ -31,15 +31,17 @@ from simulation.workers.model import (
 
 def slow_calls(rng: Random, plan: Plan) -> Plan:
     """Calls time out while a commit is due, before the record's first effect or after a yield."""
-    steps = rng.choice(
-        ((Step.ROW, Step.SLEEP, Step.SEND), (Step.FALLBACK, Step.SEND), (Step.SLEEP, Step.SEND))
-    )
-    agent = _agent(
-        *steps,
-        on_error=rng.choice(("retry", "dead_letter")),
-        failures=_failures(rng, plan, Step.SEND, Error.TIMEOUT, rng.choice((1, ALWAYS))),
-    )
-    return _with_short_epochs(replace(plan, agents=(agent,), sleep_share=0.5))
+    steps = (Step.FALLBACK, Step.SEND) if rng.random() < 0.7 else (Step.ROW, Step.SEND)
+    numbers = rng.sample(range(1000), 200)
+    hanging = [each for each in numbers if call_hangs(f"g0:a{each}")][:20]
+    quick = [each for each in numbers if not call_hangs(f"g0:a{each}")]
+    slow = [*quick[:20], *(hanging if Step.FALLBACK in steps else ())]
+    failures = tuple(Failure(f"a{each}", Step.SEND, Error.TIMEOUT, ALWAYS) for each in quick[:20])
+    rng.shuffle(slow)
+    # The first record of each burst gives the commit something to do.
+    records = _bursts(plan, chain.from_iterable(zip(quick[20:], slow, strict=False)), size=2)
+    agent = _agent(*steps, on_error="dead_letter", failures=failures)
+    return _with_short_epochs(replace(plan, agents=(agent,), records=records))
 
 
 def slow_reads(rng: Random, plan: Plan) -> Plan:
@@ -59,12 +61,13 @@ def overtaken_records(rng: Random, plan: Plan) -> Plan:
 
 def overtaken_batches(rng: Random, plan: Plan) -> Plan:
     """A batch has a malformed record, and fails after another actor has finished a later batch."""
-    agent = _agent(Step.SEND, style=Style.BATCHES, concurrency=2)
-    bursts = enumerate(_bursts(plan, range(120), size=4))
-    records = tuple(replace(each, is_malformed=index % 4 == 1) for index, each in bursts)
-    # The commit after a burst is due while the rest of the failed batch is processed again.
-    settings = {"run_records": 2, "commit_interval_ms": rng.choice((270, 300))}
-    return replace(plan, agents=(agent,), records=records, sleep_share=0.9, settings=settings)
+    agent = _agent(Step.SLEEP, Step.SEND, style=Style.BATCHES, concurrency=2)
+    bursts = enumerate(_bursts(plan, range(210), size=7, every_s=0.6))
+    records = tuple(replace(each, is_malformed=index % 7 == 4) for index, each in bursts)
+    settings = {"run_records": 5, "commit_interval_ms": rng.choice((20, 100))}
+    # A fault would turn the bursts into one backlog.
+    plan = replace(plan, faults=(), settings=settings, sleep_share=0.6)
+    return replace(plan, agents=(agent,), records=records)
 
 
 def failing_lists(rng: Random, plan: Plan) -> Plan:
@@ -115,9 +118,21 @@ def backlog(rng: Random, plan: Plan) -> Plan:
     )
 
 
+def shared_backlog(rng: Random, plan: Plan) -> Plan:
+    """Two agents take turns at a backlog, while timers and windows become due."""
+    if rng.random() < 0.5:
+        agents = _agent(Step.DEADLINE), _agent(Step.SEND, name="g1", style=Style.TAKE, list_size=5)
+    else:
+        agents = _agent(Step.TUMBLING, Step.TIMER), _agent(Step.TUMBLING, name="g1")
+    first, second, *rest = (replace(each, at_s=0) for each in plan.records)
+    records = first, replace(second, time_ms=first.time_ms - 25_000), *rest
+    plan = replace(plan, partitions=1, settings={}, callback_failure_share=0.2)
+    return replace(plan, agents=agents, records=records)
+
+
 THEMES = (
     *(slow_calls, backlog, overtaken_records, rejected_rows),
-    *(healthy_neighbour, failing_lists, slow_reads, overtaken_batches),
+    *(healthy_neighbour, failing_lists, slow_reads, overtaken_batches, shared_backlog),
 )
 
 
@@ -134,10 +149,12 @@ def _failures(
     return tuple(Failure(each.id, str(before), error, times) for each in records)
 
 
-def _bursts(plan: Plan, numbers: Iterable[int], size: int) -> tuple[Record, ...]:
+def _bursts(
+    plan: Plan, numbers: Iterable[int], size: int, every_s: float = 0.25
+) -> tuple[Record, ...]:
     """Return records of one key, which arrive in bursts with time for a commit in between."""
     return tuple(
-        replace(plan.records[0], id=f"a{number}", at_s=0.25 * (1 + index // size))
+        replace(plan.records[0], id=f"a{number}", at_s=round(every_s * (1 + index // size), 3))
         for index, number in enumerate(numbers)
     )
 

@@ -6,6 +6,8 @@ from simulation.workers.mutations import carry_over
 from simulation.workers.mutations.carry_over import CARRY_OVER, DRIVER, GATE
 from simulation.workers.mutations.source import Edit, Mutation
 
+PUNCTUATION = "engine.event_time.punctuation"
+
 _RETRIES_COUNT_AS_CRASHES = Edit(
     "decisions.failures",
     "may_kill = _ANY_AGENT in suspect.attempts and",
@@ -110,6 +112,21 @@ _EVENT_TIME = (
         "timers-only-at-commits",
         "In a backlog, a later record cancels a timer that was already due.",
         Edit("engine.runtime.runtime", "punctuator if punctuator.is_needed else None", "None"),
+    ),
+    Mutation(
+        "timers-wait-for-take",
+        "Another agent's take() holds the watermark back, so a record cancels a timer that is due.",
+        Edit(PUNCTUATION, "if len(schedule.readers) > 1 and", "if False and"),
+    ),
+    Mutation(
+        "shared-window-advances",
+        "A record is late for only one of two agents that write the same window.",
+        Edit(PUNCTUATION, "(_is_timers(table) or not has_shared)", "True"),
+    ),
+    Mutation(
+        "callback-failure-is-fatal",
+        "A callback that fails between two records is not retried, and the worker exits.",
+        Edit(PUNCTUATION, "self.failures.seal_failed(error)", "self.context.fail(error)"),
     ),
     Mutation(
         "due-windows-wait",
