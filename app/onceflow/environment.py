@@ -117,14 +117,17 @@ class Environment:
     def register_database(self, database: LocalDatabase) -> None:
         """Declare an open database, so that a simulated crash can discard its buffered writes."""
 
+    def register_connection(self, close: Callable[[], None]) -> None:
+        """Declare a connection whose locks are released when the process dies. `close` ends it."""
+
     def reach(self, point: str) -> None:
         """Mark a named point in the code. The simulation counts it, and may inject a fault here."""
 
     def limit(self, name: str, default: int) -> int:
-        """Return a limit on the work of one epoch.
+        """Return a limit that the simulation may lower by name.
 
-        The simulation lowers such limits by name, so that small inputs reach the code that carries
-        work over to the next epoch.
+        With a low limit on the work of one epoch, small inputs reach the code that carries work
+        over to the next epoch.
         """
         del name
         return default

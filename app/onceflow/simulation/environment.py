@@ -29,7 +29,7 @@ class SimulatedEnvironment(Environment):
         clock_read_s: The virtual time that passes with each reading of the monotonic clock. It
             stands for the computation between two readings, so that time slices expire.
         on_reach: Called with each named point that the code reaches, on the thread that reaches it.
-        limits: Replacements for the engine's limits on the work of one epoch, by name.
+        limits: Replacements for the engine's limits, by name.
         loses_buffered_writes: Whether a killed process may lose writes that its stores buffer.
     """
 
@@ -40,7 +40,7 @@ class SimulatedEnvironment(Environment):
         self.sleep = scheduler.sleep
         self.clock_read_s = 0.000001
         self.on_reach: list[Callable[[str], None]] = []
-        self.limits: dict[str, int] = {}
+        self.limits = {"sqlite_busy_ms": 0}  # SQLite would wait for a lock in real time
         self.loses_buffered_writes = True
         self._scheduler = scheduler
         self._kafka = kafka
@@ -116,6 +116,9 @@ class SimulatedEnvironment(Environment):
         database.close()
         shutil.rmtree(path)
         image.rename(path)
+
+    def register_connection(self, close: Callable[[], None]) -> None:
+        self._scheduler.current.on_exit.append(close)
 
     def reach(self, point: str) -> None:
         self._scheduler.count(f"point.{point}")

@@ -426,8 +426,12 @@ class SQLite(SqlOutbox):
     def _connected(self) -> sqlite3.Connection:
         if self._connection is None:
             connection = sqlite3.connect(
-                self._path, timeout=PARTICIPANT_LOCK_S_MAX, isolation_level=None
+                self._path,
+                timeout=env.limit("sqlite_busy_ms", round(PARTICIPANT_LOCK_S_MAX * 1000)) / 1000,
+                isolation_level=None,
+                check_same_thread=False,
             )
+            env.register_connection(connection.close)
             self._connection = connection
             connection.execute("PRAGMA journal_mode = WAL")
             connection.execute("PRAGMA synchronous = FULL")

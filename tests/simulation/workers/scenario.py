@@ -34,6 +34,7 @@ QUIET_S = 0.25
 _SESSION_FAULTS = (
     *(FaultKind.PAUSE, FaultKind.NETWORK_PARTITION),
     *(FaultKind.BROKER_OUTAGE, FaultKind.LOSSY_NETWORK),
+    *(FaultKind.UNKNOWN_COMMIT, FaultKind.UNKNOWN_ABORT),  # a revocation may time out meanwhile
 )
 """Faults after which a running worker can find that another one owns its partitions."""
 _OWN_TOPICS = ("-repartition", "-pairs", "-results")
@@ -106,7 +107,7 @@ class _Run:
         )
         ProtocolChecker(simulation, database, is_undisturbed=is_undisturbed).start()
         simulation.on_log.append(self._ledger.add_log)
-        simulation.environment.limits = dict(plan.limits)
+        simulation.environment.limits.update(plan.limits)
         simulation.is_expected_exit = self._is_expected_exit
         for number in range(plan.workers):
             worker_id = f"static-{number}" if plan.has_static_membership else None

@@ -3,9 +3,12 @@
 import asyncio
 import os
 import random
+import signal
+import sqlite3
 import threading
 import time
 import uuid
+from contextlib import closing
 
 import pytest
 
@@ -201,3 +204,28 @@ def test_other_threads_keep_the_real_clock(simulate):
 
     started_s = time.time()
     assert started_s <= simulate(scenario) <= time.time()
+
+
+def test_a_kill_releases_the_locks_of_files_and_of_sqlite(simulate, tmp_path):
+    def lock(name):
+        descriptor = os.open(tmp_path / name, os.O_CREAT | os.O_RDWR)
+        env.lock_file(descriptor)
+        return descriptor
+
+    def victim():
+        os.close(lock("first"))
+        lock("second")  # with the same descriptor number
+        connection = sqlite3.connect(tmp_path / "db", check_same_thread=False)
+        env.register_connection(connection.close)
+        connection.execute("BEGIN IMMEDIATE")
+        env.signal_self(signal.SIGKILL)
+
+    def scenario(simulation):
+        simulation.spawn(victim, "victim")
+        simulation.sleep(1)
+        os.close(lock("second"))
+        with closing(sqlite3.connect(tmp_path / "db", timeout=0)) as connection:
+            connection.execute("BEGIN IMMEDIATE")
+            return connection.in_transaction
+
+    assert simulate(scenario)
