@@ -10,15 +10,71 @@ from __future__ import annotations
 from collections import Counter
 from itertools import combinations
 
-SEEDS_FOR_PATHS = 500
-SEEDS_FOR_PAIRS = 2000
+from onceflow.decisions.crash_points import CrashPoint
+from onceflow.settings import OnError
+from onceflow.simulation.faults import FaultKind
+from simulation.workers.model import Sink, Source, Step, Style
+
+SEEDS_FOR_PATHS = 1000
+SEEDS_FOR_PAIRS = 3000
 """The sizes from which a sweep must reach all paths, and all pairs."""
 
 PAIR_WINDOW_S = 1.0
 """Two paths form a pair if they are reached within this much virtual time."""
 
-PAIRED = ()
-REQUIRED = ()
+PAIRED = (
+    "fault.kill",
+    "fault.pause",
+    "kafka.pending_offsets_read",
+    "kafka.response_lost",
+    "kafka.transaction_aborted",
+    "log.incarnation_fenced",
+    "log.partitions_revoked",
+    "log.record_dead_lettered",
+    "log.record_retried",
+    "point.after_prepare",
+    "point.before_outbox_apply",
+    "point.during_restore",
+    "point.punctuation",
+    "point.savepoint_rollback",
+)
+
+REQUIRED = (
+    *(f"fault.{kind}" for kind in FaultKind),
+    *(f"point.{point}" for point in CrashPoint),
+    *(f"program.step.{step}" for step in Step),
+    *(f"program.style.{style}" for style in Style),
+    *(f"program.source.{source}" for source in Source),
+    *(f"program.sink.{sink}" for sink in Sink),
+    *(f"program.on_error.{mode}" for mode in OnError),
+    "kafka.compaction",
+    "kafka.duplicate_batch",
+    "kafka.late_duplicate",
+    "kafka.producer_fenced",
+    "kafka.session_expired",
+    "kafka.stale_generation",
+    "kafka.static_member_replaced",
+    "kafka.transaction_aborted_by_fencing",
+    "kafka.transaction_timed_out",
+    "log.branches_resolved",
+    "log.outcome_unknown",
+    "log.participant_unavailable",
+    "log.partitions_lost",
+    "log.record_skipped",
+    "program.agent_pause",
+    "program.bounded_run",
+    "program.due_windows_left",
+    "program.failure.hang",
+    "program.failure.timeout",
+    "program.foreign_key_join",
+    "program.query_answered",
+    "program.state_set",
+    "program.table_join",
+    "sink.request_late",
+    "sink.response_lost",
+    "sink.rows_refused",
+)
+
 RARE_PATHS = frozenset(PAIRED)
 
 

@@ -256,6 +256,7 @@ class Punctuator:
         if self._paused is not None and (waited_s := now_s - self._paused[1]) > _TURN_S:
             self._priority = self.cursors(self._paused[0]), now_s + waited_s
         gate.is_punctuating, self._paused = True, None
+        env.reach("punctuation")
         try:
             while (first := schedule.first_due()) is not None and env.monotonic() < now_s + _TURN_S:
                 await self._call_back(schedule, *first)

@@ -13,6 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
+from onceflow.environment import env
+
 _Changed = TypeVar("_Changed")
 
 
@@ -74,6 +76,7 @@ class Undo:
 
     def roll_back(self) -> None:
         """Take the record's effects back. If it is still touched then, abort the epoch."""
+        env.reach("savepoint_rollback")
         record, savepoints = self._record, [*self._savepoints.values()]
         self.keep()
         record.has_effects = not all(savepoint.roll_back() for savepoint in savepoints)

@@ -1,0 +1,47 @@
+"""A short sweep of the worker simulation, and the tools around it. `make sim` runs a long one."""
+
+import pytest
+
+from simulation.workers import coverage
+from simulation.workers.sweep import Outcome, run_seeds
+
+SEEDS = range(40)
+REPEATED = range(0, 40, 5)
+
+
+@pytest.fixture(scope="module")
+def outcomes():
+    return {outcome.seed: outcome for outcome in run_seeds(SEEDS)}
+
+
+def test_generated_programs_give_exact_results_under_faults(outcomes):
+    assert sorted(outcomes) == [*SEEDS]
+    failed = {seed: each.problems[0] for seed, each in outcomes.items() if each.problems}
+    assert not failed, "repeat one with: make sim ENGINE=workers SEED=n SEEDS=1"
+
+
+def test_a_seed_repeats_exactly_in_another_process_and_in_another_order(outcomes):
+    again = {outcome.seed: outcome.digest for outcome in run_seeds(reversed(REPEATED))}
+    assert again == {seed: outcomes[seed].digest for seed in REPEATED}
+    assert len({*again.values()}) == len(REPEATED)
+
+
+def test_a_large_sweep_fails_for_a_path_or_pair_that_it_never_reached():
+    missed_path, missed_pair = coverage.REQUIRED[0], tuple(sorted(coverage.PAIRED)[:2])
+    paths = dict.fromkeys([*coverage.REQUIRED[1:], *coverage.PAIRED], 1)
+    pairs = [(a, b) for a in coverage.PAIRED for b in coverage.PAIRED if (a, b) != missed_pair]
+    reached = coverage.Coverage()
+    reached.add(Outcome(0, [], paths=paths, pairs=pairs))
+    assert reached.gaps() == []
+    reached.seeds = coverage.SEEDS_FOR_PAIRS
+    assert reached.gaps() == [missed_path, " with ".join(missed_pair)]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+def test_a_longer_sweep_passes_and_reaches_every_rare_path():
+    reached, failed = coverage.Coverage(), []
+    for outcome in run_seeds(range(1000, 1000 + coverage.SEEDS_FOR_PATHS)):
+        reached.add(outcome)
+        failed += [outcome.seed] * bool(outcome.problems)
+    assert (failed, reached.gaps()) == ([], [])
