@@ -122,7 +122,7 @@ def draw_faults(
 def inject(
     simulation: Simulation, faults: Sequence[Fault], databases: Sequence[Database] = ()
 ) -> None:
-    """Inject faults concurrently. Blocks until all have ended and all workers are running again."""
+    """Inject faults concurrently. Blocks until all have ended; workers may still be restarting."""
     injections = [_Injection(simulation, fault, databases) for fault in faults]
     for thread in [simulation.spawn(each.run, "fault") for each in injections]:
         thread.join()

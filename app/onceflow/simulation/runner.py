@@ -18,6 +18,7 @@ import subprocess
 import sys
 import tempfile
 import traceback
+import warnings
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
@@ -29,8 +30,10 @@ RUNS_PER_CHILD: Final = 40
 
 _SCRATCH: Final = "ONCEFLOW_SIMULATION_DIRECTORY"
 _MEMORY_DISK: Final = Path("/dev/shm")  # noqa: S108 - only the parent of a private directory
-_END_OF_REQUESTS: Final = 3
-"""The exit code with which a child tells the server that no more requests will come."""
+_END_OF_REQUESTS: Final = 113
+_END_OF_RUNS: Final = 114
+"""The exit codes of a child that owes no response: no more requests will come, or the next child
+is to handle them. Any other code, even 0, means that the simulated code has ended the process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,13 +136,19 @@ def _serve(target: str, runs_per_child: int) -> None:
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     function = getattr(importlib.import_module(module), name)
     while True:
-        if (child := os.fork()) == 0:
+        if (child := _fork()) == 0:
             _handle_requests(function, requests, responses, runs_per_child)
         code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         if code == _END_OF_REQUESTS:
             return
-        if code:
+        if code != _END_OF_RUNS:
             _respond(responses, {"crash": f"The process of the run exited with code {code}."})
+
+
+def _fork() -> int:
+    """Fork without Python's warning about threads. Those of jemalloc and OpenBLAS are fork-safe."""
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        return os.fork()
 
 
 def _handle_requests(
@@ -154,7 +163,7 @@ def _handle_requests(
         except BaseException:  # noqa: BLE001 - the parent reports it
             _respond(responses, {"crash": traceback.format_exc()})
             break  # a thread of the run may still be running
-    os._exit(0)
+    os._exit(_END_OF_RUNS)
 
 
 def _respond(responses: IO[bytes], response: dict[str, Any]) -> None:

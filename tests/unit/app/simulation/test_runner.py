@@ -13,6 +13,8 @@ def run(argument):
         raise ValueError("broken")
     if argument == "crash":
         os.kill(os.getpid(), signal.SIGKILL)
+    if str(argument).startswith("exit"):
+        os._exit(int(argument.split()[1]))
     return [hash("text"), os.getpid()]
 """
 
@@ -34,6 +36,14 @@ def test_an_exception_or_a_crash_fails_only_its_own_run():
     results = dict(run_in_subprocesses("runner_target:run", ["raise", "crash", "fine"]))
     assert "ValueError: broken" in results["raise"].message
     assert results["crash"] == Crash("The process of the run exited with code -9.")
+    assert isinstance(results["fine"], list)
+
+
+@pytest.mark.timeout(60)
+def test_a_run_that_exits_with_a_common_code_is_a_crash():
+    results = dict(run_in_subprocesses("runner_target:run", ["exit 0", "exit 3", "fine"]))
+    assert results["exit 0"] == Crash("The process of the run exited with code 0.")
+    assert results["exit 3"] == Crash("The process of the run exited with code 3.")
     assert isinstance(results["fine"], list)
 
 
