@@ -46,8 +46,13 @@ def slow_calls(rng: Random, plan: Plan) -> Plan:
 
 def slow_reads(rng: Random, plan: Plan) -> Plan:
     """An agent awaits between a read and a write while timers are due, or in a key function."""
-    agent = _agent(Step.BALANCE, Step.TIMER, source=rng.choice((Source.A, Source.ASYNC_GROUP_BY)))
-    return _with_short_epochs(replace(plan, agents=(agent,), sleep_share=0.5, grace_s=0))
+    # Behind a repartition, timers fire at commits and not between records.
+    source = rng.choice((Source.REPARTITIONED, Source.REPARTITIONED, Source.ASYNC_GROUP_BY))
+    agent = _agent(Step.BALANCE, Step.TIMER, source=source)
+    steady = enumerate(_bursts(plan, range(60), size=1, every_s=0.06))
+    records = tuple(replace(each, time_ms=each.time_ms + index * 1000) for index, each in steady)
+    plan = replace(plan, agents=(agent,), records=records, sleep_share=1.0, faults=())
+    return _with_short_epochs(plan)
 
 
 def overtaken_records(rng: Random, plan: Plan) -> Plan:
@@ -124,8 +129,11 @@ def shared_backlog(rng: Random, plan: Plan) -> Plan:
         agents = _agent(Step.DEADLINE), _agent(Step.SEND, name="g1", style=Style.TAKE, list_size=5)
     else:
         agents = _agent(Step.TUMBLING, Step.TIMER), _agent(Step.TUMBLING, name="g1")
-    first, second, *rest = (replace(each, at_s=0) for each in plan.records)
-    records = first, replace(second, time_ms=first.time_ms - 25_000), *rest
+    first, second, third, *rest = (replace(each, at_s=0) for each in plan.records)
+    # The third record is out of order before any window exists that would make an agent wait.
+    early_ms = second.time_ms - 25_000
+    first = replace(first, time_ms=early_ms, is_malformed=True)
+    records = first, second, replace(third, time_ms=early_ms), *rest
     plan = replace(plan, partitions=1, settings={}, callback_failure_share=0.2)
     return replace(plan, agents=agents, records=records)
 
