@@ -65,12 +65,14 @@ class Environment:
         monotonic: Returns the seconds of a clock that never moves backwards.
         time: Returns the Unix time in seconds. Use it only for values that leave the process.
         sleep: Blocks the calling thread for a number of seconds.
+        modified_at: Returns the Unix time at which a file was last modified.
     """
 
     def __init__(self) -> None:
         self.monotonic: Callable[[], float] = time.monotonic
         self.time: Callable[[], float] = time.time
         self.sleep: Callable[[float], None] = time.sleep
+        self.modified_at: Callable[[Path], float] = os.path.getmtime
 
     def token_bytes(self, count: int) -> bytes:
         """Return random bytes for an id that must never repeat."""

@@ -38,6 +38,7 @@ class SimulatedEnvironment(Environment):
         self.monotonic = self._monotonic
         self.time = lambda: scheduler.current.time()  # noqa: PLW0108 - the process changes
         self.sleep = scheduler.sleep
+        self.modified_at = _modified_at
         self.clock_read_s = 0.000001
         self.on_reach: list[Callable[[str], None]] = []
         self.limits = {"sqlite_busy_ms": 0}  # SQLite would wait for a lock in real time
@@ -143,6 +144,12 @@ class SimulatedEnvironment(Environment):
             process.on_terminate()
         else:
             process.kill()
+
+
+def _modified_at(path: Path) -> float:
+    """Treat every file that exists as old, because the file system records the real time."""
+    path.stat()
+    return 0.0
 
 
 def _copy_if_present(source: str, target: str) -> None:

@@ -185,7 +185,7 @@ class Roller:
         for name in segments:
             try:
                 # The file's own time outlives workers; another host's clock may be ahead of ours.
-                written_s = (self._waiting / name).stat().st_mtime
+                written_s = env.modified_at(self._waiting / name)
             except FileNotFoundError:
                 continue
             since_s[name] = min(written_s, self._since_s.get(name, now_s))

@@ -206,6 +206,17 @@ def test_other_threads_keep_the_real_clock(simulate):
     assert started_s <= simulate(scenario) <= time.time()
 
 
+def test_the_age_of_a_file_does_not_depend_on_the_real_date(simulate, tmp_path):
+    file = tmp_path / "file"
+    file.touch()
+    before = simulate(lambda _: env.modified_at(file))
+    os.utime(file, (2 * START_WALL_S, 2 * START_WALL_S))
+    assert simulate(lambda _: env.modified_at(file)) == before
+    assert env.modified_at(file) == 2 * START_WALL_S
+    with pytest.raises(FileNotFoundError):
+        simulate(lambda _: env.modified_at(tmp_path / "missing"))
+
+
 def test_a_kill_releases_the_locks_of_files_and_of_sqlite(simulate, tmp_path):
     def lock(name):
         descriptor = os.open(tmp_path / name, os.O_CREAT | os.O_RDWR)
