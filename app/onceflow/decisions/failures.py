@@ -361,7 +361,11 @@ class FailurePolicy:
             self._give_up(failure)
             return Replay()
         if failure.count > 1:
-            half = _Suspect(failure.offset, failure.end_offset, failure.count // 2)
+            # The count may include gaps between offsets, but the next try must be smaller.
+            known = self._suspects.get(failure.partition, ())
+            tried = [each.records for each in known if each.offset == failure.offset]
+            records = max(1, min([failure.count, *tried]) // 2)
+            half = _Suspect(failure.offset, failure.end_offset, records)
             self._put(failure.partition, half)
             return Replay()
         return self._single_failed(failure, options)

@@ -19,7 +19,8 @@ from onceflow.engine.delivery.branch_resolution import scan_branches
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import ParticipantUnavailable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
-from onceflow.limits import COMMIT_S_MAX
+from onceflow.limits import COMMIT_S_MAX, TOPICS_LOOK_S
+from onceflow.operate.pausing import Pause, tell_workers
 from onceflow.simulation.kafka import Fate
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import Database, TwoPhaseSink
@@ -318,11 +319,30 @@ def scan_during_claim(simulation: Simulation) -> None:
     script.finish()
 
 
+def pause_while_idle(simulation: Simulation) -> None:
+    """An idle worker notices a pause as quickly as a busy one."""
+    script = Script(simulation)
+    [worker] = script.start_group(1)
+    for pause in (Pause.BEGINS, Pause.ENDS):
+
+        async def command(pause: Pause = pause) -> None:
+            tell_workers(script._make_app(), "copy", pause, "operator")
+
+        simulation.run_command(command)
+        is_wanted = pause is Pause.BEGINS
+        if not simulation.wait_until(
+            lambda is_wanted=is_wanted: bool(worker.runtime.inflow.paused) == is_wanted,
+            TOPICS_LOOK_S + 0.5,
+        ):
+            simulation.report("pause noticed late", pause.name)
+    script.finish()
+
+
 SCENARIOS = {
     each.__name__: each
     for each in (
         *(late_duplicate_commit, unknown_outcome, zombie_sends_claim, zombie_commits_claim),
-        kill_at_each_step,
+        *(kill_at_each_step, pause_while_idle),
         *(partition_lost, kill_with_unfinished_rows, prepare_response_lost, sink_loses_rows),
         *(scan_finds_orphan, scan_during_commit, scan_during_claim),
     )

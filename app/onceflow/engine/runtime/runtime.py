@@ -287,6 +287,7 @@ class Runtime(Parts):
         if poll is not None and poll.heartbeat_age_s < POLL_ALIVE_S:
             self.health.beat(Heartbeat.POLL)
         self.clients.serve()
+        self.topic_watch.measure(now_s)  # also while idle: it notices paused agents
         seen = self.inbox.machine.commit_epoch, self.membership.assigned
         if self.epochs.is_idle() and seen == self._seen and now_s - self._looked_s < _IDLE_S:
             return
@@ -294,7 +295,6 @@ class Runtime(Parts):
         self._tidy_up()
         self.tasks.heartbeat()
         self.standstill.check(now_s)
-        self.topic_watch.measure(now_s)
         self.status.sample()
         self._measure_after(_UNREAD_S)
 

@@ -9,8 +9,15 @@ import pytest
 import onceflow
 from harness.gapped_log import stretch
 from onceflow.decisions import epoch_events as ev
-from onceflow.decisions.failures import ReadUpTo
+from onceflow.decisions.failures import (
+    Failure,
+    FailureKind,
+    FailureOptions,
+    FailurePolicy,
+    ReadUpTo,
+)
 from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
 from onceflow.testing.memory_clients import MemoryPoll
 
@@ -75,3 +82,12 @@ async def test_a_suspect_whose_run_has_not_come_yet_is_waited_for(tmp_path, monk
 
     assert await outcome(app, tmp_path) == ([*range(BAD), 8, 9], 1)
     assert held_s
+
+
+def test_a_range_whose_count_includes_gaps_shrinks_to_one_record():
+    """An agent that reads in several tasks is blamed for a range of offsets, gaps included."""
+    policy, orders, tried = FailurePolicy({}, FailureOptions()), Partition("orders", 0), []
+    for _ in range(4):
+        policy.record_failed(Failure(orders, 0, 16, 16, "agent", FailureKind.TOO_SLOW, "hangs"))
+        tried.append(policy.plan({orders: 0}, {orders: 0}).records)
+    assert tried == [8, 4, 2, 1]
