@@ -11,7 +11,7 @@ from concurrent.futures import Executor, Future
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, cast
 
 from onceflow.environment import Client, Environment, LocalDatabase
 from onceflow.simulation.kafka import Cluster
@@ -79,7 +79,7 @@ class SimulatedEnvironment(Environment):
     def kafka_client(
         self, kind: Callable[[dict[str, Any]], Client], settings: dict[str, Any]
     ) -> Client:
-        return self._kafka.client(kind, settings)
+        return self._kafka.client(cast("type", kind), settings)
 
     def lock_file(self, descriptor: int) -> None:
         super().lock_file(descriptor)
