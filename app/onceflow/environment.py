@@ -66,6 +66,7 @@ class Environment:
         time: Returns the Unix time in seconds. Use it only for values that leave the process.
         sleep: Blocks the calling thread for a number of seconds.
         modified_at: Returns the Unix time at which a file was last modified.
+        hostname: Returns the name of this machine.
     """
 
     def __init__(self) -> None:
@@ -73,6 +74,7 @@ class Environment:
         self.time: Callable[[], float] = time.time
         self.sleep: Callable[[float], None] = time.sleep
         self.modified_at: Callable[[Path], float] = os.path.getmtime
+        self.hostname: Callable[[], str] = socket.gethostname
 
     def token_bytes(self, count: int) -> bytes:
         """Return random bytes for an id that must never repeat."""
@@ -133,9 +135,6 @@ class Environment:
         """
         del name
         return default
-
-    def hostname(self) -> str:
-        return socket.gethostname()
 
     def exit(self, code: int) -> NoReturn:
         """End the process immediately, without running any cleanup code."""

@@ -39,6 +39,7 @@ class SimulatedEnvironment(Environment):
         self.time = lambda: scheduler.current.time()  # noqa: PLW0108 - the process changes
         self.sleep = scheduler.sleep
         self.modified_at = _modified_at
+        self.hostname = lambda: "simulated-host"
         self.clock_read_s = 0.000001
         self.on_reach: list[Callable[[str], None]] = []
         self.limits = {"sqlite_busy_ms": 0}  # SQLite would wait for a lock in real time
@@ -128,9 +129,6 @@ class SimulatedEnvironment(Environment):
 
     def limit(self, name: str, default: int) -> int:
         return self.limits.get(name, default)
-
-    def hostname(self) -> str:
-        return "simulated-host"
 
     def exit(self, code: int) -> NoReturn:
         process = self._scheduler.current
