@@ -10,7 +10,6 @@ from collections import deque
 from functools import partial
 
 import msgspec
-from simulation.workers.scenario import run_plan
 
 import onceflow
 from onceflow.simulation.runner import run_directory
@@ -18,6 +17,7 @@ from onceflow.simulation.simulation import Simulation
 from simulation.workers.coverage import PAIR_WINDOW_S, RARE_PATHS
 from simulation.workers.directed import SCENARIOS
 from simulation.workers.plan import Plan, draw_plan
+from simulation.workers.scenario import run_plan
 
 
 def run_request(request: dict) -> dict:

@@ -290,8 +290,8 @@ async def test_a_table_that_two_chained_callbacks_write_ignores_unrelated_topics
 
     @app.agent(app.topic("orders", key_type=str, value_type=int))
     async def count(stream):
-        async for key, _ in stream.items():
-            counts[key] += 1
+        async for event in stream.events():
+            counts[event.key] += 1
 
     @app.agent(app.topic("unrelated", value_type=int))
     async def ignore(stream):
