@@ -86,11 +86,14 @@ _DURATIONS_S: Final = (0.02, 0.02, 0.2, 0.2, 0.2, 1.0, 1.0, 4.0, 4.0, 12.0)
 
 _LONG_DURATIONS_S: Final = {
     FaultKind.PAUSE: (0.2, 1.0, 4.0, 8.0, 12.0, 12.0, 35.0),
+    FaultKind.STALE_DISK: (0.2, 1.0, 2.0, 4.0),
     FaultKind.NETWORK_PARTITION: (0.02, 0.2, 1.0, 4.0, 8.0, 12.0),
     FaultKind.UNKNOWN_COMMIT: (COMMIT_S_MAX + 2,),
     FaultKind.UNKNOWN_ABORT: (COMMIT_S_MAX + 2,),
 }
-"""For the kinds that are most dangerous when they outlast a session or a timeout."""
+"""For the kinds that are most dangerous when they outlast a restart, a session or a timeout."""
+
+_OF_SINKS: Final = (FaultKind.SINK_OUTAGE, FaultKind.LOSSY_SINK)
 
 _FATES: Final = {
     FaultKind.COMMIT_REQUEST_LOST: Fate.REQUEST_LOST,
@@ -163,7 +166,9 @@ class _Injection:
         """Begin the fault. On a thread of the worker, the last step may block or never return."""
         self._begun.set()
         self._simulation.scheduler.trace("fault", self._fault.kind.value, worker.name)
-        self._simulation.scheduler.count(f"fault.{self._fault.kind}")
+        targets = self._databases if self._fault.kind in _OF_SINKS else worker.process
+        if targets:
+            self._simulation.scheduler.count(f"fault.{self._fault.kind}")
         damage, self._repair = self._steps(worker)
         damage()
 

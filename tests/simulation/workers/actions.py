@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -107,8 +106,8 @@ class Operator:
 
         self._simulation.run_command(command)
 
-    def run_until_end(self) -> None:
-        """Let the only worker read its input, close all windows and exit (``--until-end``)."""
+    def run_until_end(self) -> bool:
+        """Let the only worker close all windows and exit (``--until-end``); return if it did."""
         [worker] = self._simulation.workers
 
         async def finish(app: Any) -> None:
@@ -117,10 +116,17 @@ class Operator:
             await ending.reached()
 
         self._simulation.wait_until(lambda: worker.runtime and worker.runtime.subscribed, STOP_S)
-        with suppress(WorkerUnavailable):  # The final checks report it if no worker continues.
-            worker.call(finish, STOP_S)
+        process, is_finished = worker.process, False
+        try:
+            worker.call(finish, 2 * STOP_S)
+        except WorkerUnavailable as error:  # After an exit, the next process continues.
+            if process is not None and process.is_alive:
+                self._simulation.report("bounded run: never ended", str(error))
+        else:
             self._simulation.scheduler.count("program.bounded_run")
+            is_finished = True
         worker.stop()
+        return is_finished
 
     def add_commit(self, transaction: CommittedTransaction) -> None:
         """Note what an edit adds to a sum. Call this before the ledger has the transaction."""

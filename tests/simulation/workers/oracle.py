@@ -202,6 +202,16 @@ def _is_sentinel_given_up(ledger: Ledger, agent: Agent | None, letter: DeadLette
     )
 
 
+SLOWEST_RECORD_S = 3
+"""How long a record or a list can take without a fault, with the resolution of the timeout."""
+
+HARMLESS_TO_OWNERS = (
+    *(FaultKind.GARBAGE_COLLECTION, FaultKind.CLOCK_AHEAD, FaultKind.CLOCK_BEHIND),
+    *(FaultKind.LOSSY_SINK, FaultKind.COMMIT_REQUEST_LOST, FaultKind.COMMIT_RESPONSE_LOST),
+)
+"""Faults after which a worker keeps its partitions."""
+
+
 def _may_be_dead_lettered(
     ledger: Ledger, agent: Agent | None, delivery: Delivery, letter: DeadLetter
 ) -> bool:
@@ -217,7 +227,8 @@ def _may_be_dead_lettered(
     if failure is None or not _reaches_steps(ledger, agent, delivery):
         return False
     # An agent that fails on 16 records in a row gets no more retries.
-    retries = 0 if len(ledger.dead_letters) > 16 else agent.retries_max
+    letters = sum(each.agent == agent.name for each in ledger.dead_letters)
+    retries = 0 if letters > 16 else agent.retries_max
     return agent.on_error == "dead_letter" or (
         agent.on_error == "retry" and failure.times > retries
     )
@@ -226,9 +237,13 @@ def _may_be_dead_lettered(
 def _is_caused_by_faults(plan: Plan, agent: Agent, error: str) -> bool:
     """Return whether the injected faults can make an agent give up a good record with an error."""
     if "record_bound_s" in error:  # a suspended process exceeds the processing timeout
-        return any(fault.kind is FaultKind.PAUSE for fault in plan.faults)
+        paused_s = sum(fault.duration_s for fault in plan.faults if fault.kind is FaultKind.PAUSE)
+        return paused_s > 0 and paused_s + SLOWEST_RECORD_S >= plan.settings.get(
+            "record_bound_s", 15
+        )
     # A record is taken for a poison pill when its partition has lost several owners in a row.
-    losses = len(plan.faults) + sum(fault.kind is FaultKind.STALE_DISK for fault in plan.faults)
+    kinds = [fault.kind for fault in plan.faults if fault.kind not in HARMLESS_TO_OWNERS]
+    losses = len(kinds) + kinds.count(FaultKind.STALE_DISK)
     return "the process died" in error and losses > max(1, agent.retries_max)
 
 

@@ -10,6 +10,7 @@ from collections import deque
 from functools import partial
 
 import msgspec
+import pyarrow as pa
 
 import onceflow
 from onceflow.simulation.runner import run_directory
@@ -72,3 +73,4 @@ def print_events(simulation: Simulation) -> None:
 for module in pkgutil.walk_packages(onceflow.__path__, "onceflow."):
     if module.name.split(".")[1] in {"columns", "engine", "state"}:
         importlib.import_module(module.name)
+pa.array([0])  # Arrow imports pandas at its first conversion

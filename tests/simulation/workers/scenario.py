@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import partial
@@ -62,6 +63,7 @@ class _Run:
         self._operator = Operator(simulation, self._ledger, self._program)
         self._processed = oracle.processed_records(self._ledger)
         self._start_s = 0.0
+        self._fenced_exits = 0
 
     def run(self) -> None:
         plan, simulation = self._plan, self._simulation
@@ -84,9 +86,8 @@ class _Run:
             for record in plan.records:
                 if record.at_s >= edit_s:
                     inputs.append(simulation.kafka, record)
-        if plan.is_bounded:
-            self._operator.run_until_end()
-        if plan.state_edit or plan.is_bounded:
+        is_finished = plan.is_bounded and self._operator.run_until_end()
+        if (plan.state_edit or plan.is_bounded) and not is_finished:
             self._end_input()
         self._await_results()
         for feature in features_of(plan, self._ledger, self._program.service):
@@ -106,7 +107,7 @@ class _Run:
             not (plan.faults or plan.pause),
         )
         ProtocolChecker(simulation, database, is_undisturbed=is_undisturbed).start()
-        simulation.on_log.append(self._ledger.add_log)
+        simulation.on_log += [self._ledger.add_log, self._check_log]
         simulation.environment.limits.update(plan.limits)
         simulation.is_expected_exit = self._is_expected_exit
         for number in range(plan.workers):
@@ -136,8 +137,15 @@ class _Run:
         if isinstance(ended.error, Unreachable) and "simulated database" in message:  # at startup
             return any(fault.kind is FaultKind.SINK_OUTAGE for fault in self._plan.faults)
         if "start again, as a new instance" in message:  # a fenced worker exits by design
-            return any(fault.kind in _SESSION_FAULTS for fault in self._plan.faults)
+            self._fenced_exits += 1
+            faults = sum(fault.kind in _SESSION_FAULTS for fault in self._plan.faults)
+            return self._fenced_exits <= faults * self._plan.workers
         return "choose another on_error" in message and any(name in message for name in stopping)
+
+    def _check_log(self, record: logging.LogRecord) -> None:
+        """Report an exception in a callback of the event loop, which asyncio only logs."""
+        if record.name == "asyncio" and str(record.msg).startswith("Exception in callback"):
+            self._simulation.report("exception in a callback", logging.Formatter().format(record))
 
     def _check_commit(self, transaction: CommittedTransaction) -> None:
         self._operator.add_commit(transaction)
