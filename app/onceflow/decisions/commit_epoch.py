@@ -619,7 +619,8 @@ class CommitEpochs:
         if kind is EpochKind.RELEASE:
             self._wishes.goodbye = Goodbye.GIVEN_UP
         if kind is not EpochKind.RECORDS:
-            return []
+            # After a failed claim the stores are closed, because the partitions may not return.
+            return [fx.CancelTakeover()] if kind is EpochKind.CLAIM else []
         self.is_rewind_due = True
         self.stamp = Stamp(self.stamp.assignment, self.stamp.attempt + 1)
         close = [fx.CloseGate()] if self.state is EpochState.OPEN else []

@@ -39,7 +39,7 @@ class BeginTakeover(Struct, frozen=True):
 
 
 class CancelTakeover(Struct, frozen=True):
-    """Stop the running takeover; it must report nothing after this."""
+    """Stop the last takeover and close its stores; it must report nothing after this."""
 
 
 class BeginTransaction(ForEpoch, frozen=True):

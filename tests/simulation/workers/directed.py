@@ -27,7 +27,7 @@ from onceflow.simulation.sinks import Database, TwoPhaseSink
 from onceflow.simulation.worker import Worker, WorkerUnavailable
 from simulation.workers.model import APP_ID
 from simulation.workers.oracle import compare
-from simulation.workers.protocol import ProtocolChecker
+from simulation.workers.protocol import ProtocolChecker, check_open_tasks
 
 SESSION_S = 6
 EXPIRY_S = SESSION_S + 4
@@ -125,6 +125,7 @@ class Script:
         sent = [tuple(json.loads(each.value)) for each in self.simulation.kafka.records("out")]
         rows = [row["number"] for row in self.database.rows]
         for problem in (
+            *check_open_tasks(self.simulation.workers),
             *compare("send and count", sent, [(each, 1) for each in self._numbers]),
             *compare("two_phase sink", rows, [each for each in self._numbers if each > 0]),
         ):
@@ -212,6 +213,22 @@ def zombie_commits_claim(simulation: Simulation) -> None:
     script.start_worker()
     simulation.sleep(EXPIRY_S)
     zombie.resume()
+    script.finish()
+
+
+def claim_fails_and_partition_leaves(simulation: Simulation) -> None:
+    """A worker restores a partition, cannot commit its claim, and loses it to another worker."""
+    script = Script(simulation, partitions=2)
+
+    def lose_commits(worker: Worker) -> None:
+        disturb = partial(script.network.disturb_all, worker.process, "EndTxn")
+        disturb(Fate.REQUEST_LOST)
+        simulation.scheduler.call_later(COMMIT_S_MAX + 1, disturb, None)
+        script.start_worker()
+
+    script.once(CrashPoint.BEFORE_CLAIM, lose_commits)
+    script.start_worker()
+    simulation.sleep(2 * EXPIRY_S)
     script.finish()
 
 
@@ -342,7 +359,7 @@ SCENARIOS = {
     each.__name__: each
     for each in (
         *(late_duplicate_commit, unknown_outcome, zombie_sends_claim, zombie_commits_claim),
-        *(kill_at_each_step, pause_while_idle),
+        *(kill_at_each_step, pause_while_idle, claim_fails_and_partition_leaves),
         *(partition_lost, kill_with_unfinished_rows, prepare_response_lost, sink_loses_rows),
         *(scan_finds_orphan, scan_during_commit, scan_during_claim),
     )

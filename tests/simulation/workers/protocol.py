@@ -6,6 +6,7 @@ Checking the rules themselves finds such a fault in far fewer seeds than the ora
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from onceflow.decisions.crash_points import CrashPoint
@@ -13,8 +14,9 @@ from onceflow.decisions.marker import Handover, Marker, parse
 from onceflow.ids import BranchId, Incarnation, Partition
 from onceflow.operate.reset_doing import WRITER
 from onceflow.simulation.kafka import CommittedTransaction
-from onceflow.simulation.simulation import Simulation
+from onceflow.simulation.simulation import Problem, Simulation
 from onceflow.simulation.sinks import Database
+from onceflow.simulation.worker import Worker
 from simulation.workers.model import APP_ID
 
 DUE_WORK_S = 0.7
@@ -31,6 +33,15 @@ class _Commit(NamedTuple):
     @property
     def branch(self) -> BranchId:
         return BranchId(self.marker.incarnation, self.marker.with_participants)
+
+
+def check_open_tasks(workers: Iterable[Worker]) -> Iterator[Problem]:
+    """Check that idle workers have open stores only for their own partitions."""
+    for worker in workers:
+        if runtime := worker.runtime:
+            opened = {each for task in runtime.tasks.open.values() for each in task.partitions}
+            if stale := opened - runtime.membership.assigned:
+                yield Problem("store of a partition that is not assigned", f"{worker}: {stale}")
 
 
 class ProtocolChecker:

@@ -17,11 +17,11 @@ from simulation.workers import inputs, oracle, oracle_state
 from simulation.workers.actions import Operator, QueryClient
 from simulation.workers.features import features_of
 from simulation.workers.ledger import Ledger
-from simulation.workers.model import APP_ID, Plan, Record, Sink, Source
+from simulation.workers.model import APP_ID, Plan, Record, Sink, Source, Step
 from simulation.workers.oracle_joins import check_joins, joined_records
 from simulation.workers.oracle_time import check_event_time
 from simulation.workers.program import Program
-from simulation.workers.protocol import ProtocolChecker
+from simulation.workers.protocol import ProtocolChecker, check_open_tasks
 
 FIRST_ASSIGNMENT_S = 20
 PROGRESS_S = 150
@@ -87,6 +87,8 @@ class _Run:
                 if record.at_s >= edit_s:
                     inputs.append(simulation.kafka, record)
         is_finished = plan.is_bounded and self._operator.run_until_end()
+        # A bounded run closes all windows, but leaves the entries of sliding ones in place.
+        is_finished = is_finished and Step.SLIDING not in plan.steps
         if (plan.state_edit or plan.is_bounded) and not is_finished:
             self._end_input()
         self._await_results()
@@ -219,6 +221,7 @@ class _Run:
             return
         stores, problems = oracle_state.merge_stores(plan, found)
         yield from problems
+        yield from check_open_tasks(simulation.workers)
         processed = oracle.processed_records(ledger)
         for agent in plan.agents:
             if agent.source is Source.JOIN_AT_ONCE:

@@ -66,7 +66,7 @@ class TakeoverDriver:
     async def run(self) -> None:
         """Take the partitions over, then post ``TakenOver``; an error ends the worker."""
         try:
-            # An aborted claim leaves the stores open, and another worker may have written since.
+            # A store that is still open could be stale: another worker may have written since.
             await self.tasks.close(self.effect.partitions)
             self.tasks.taking_over(self.effect.partitions)
             await asyncio.sleep(self.effect.after_s)
