@@ -125,7 +125,6 @@ class Script:
         sent = [tuple(json.loads(each.value)) for each in self.simulation.kafka.records("out")]
         rows = [row["number"] for row in self.database.rows]
         for problem in (
-            *check_open_tasks(self.simulation.workers),
             *compare("send and count", sent, [(each, 1) for each in self._numbers]),
             *compare("two_phase sink", rows, [each for each in self._numbers if each > 0]),
         ):
@@ -229,6 +228,8 @@ def claim_fails_and_partition_leaves(simulation: Simulation) -> None:
     script.once(CrashPoint.BEFORE_CLAIM, lose_commits)
     script.start_worker()
     simulation.sleep(2 * EXPIRY_S)
+    for problem in check_open_tasks(simulation.workers):
+        simulation.report(*problem)
     script.finish()
 
 
