@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager
 from functools import cache
 from itertools import count
 from types import FunctionType
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import faust
 import mode
@@ -45,6 +45,14 @@ def _redirected(real: Callable[..., Any], simulated: Callable[..., Any]) -> Call
     return call
 
 
+def _sleep(seconds: float) -> None:
+    _active[-1].sleep(float(seconds))
+
+
+def _random_bytes(size: int) -> bytes:
+    return env.token_bytes(int(size))
+
+
 _SIMULATED: Final[dict[Callable[..., Any], Callable[..., Any]]] = {
     time.monotonic: lambda: env.monotonic(),  # noqa: PLW0108 - looked up at each call
     time.perf_counter: lambda: env.monotonic(),  # noqa: PLW0108
@@ -52,8 +60,8 @@ _SIMULATED: Final[dict[Callable[..., Any], Callable[..., Any]]] = {
     time.monotonic_ns: lambda: int(env.monotonic() * 1e9),
     time.perf_counter_ns: lambda: int(env.monotonic() * 1e9),
     time.time_ns: lambda: int(env.time() * 1e9),
-    time.sleep: lambda seconds: env.sleep(seconds),  # noqa: PLW0108
-    os.urandom: lambda size: env.token_bytes(size),  # noqa: PLW0108
+    time.sleep: _sleep,
+    os.urandom: _random_bytes,
     asyncio.new_event_loop: lambda: VirtualLoop(_active[-1].current),  # for asyncio.run
 }
 
@@ -92,8 +100,11 @@ def _references(module: str) -> list[tuple[dict[str, Any], str, object]]:
 def _namespaces(module: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """Yield the globals of a module, and the keyword defaults of its functions and methods."""
     yield module
-    classes: list[Any] = [each for each in module.values() if issubclass(type(each), type)]
-    for value in [*module.values(), *(each for cls in classes for each in vars(cls).values())]:
+    members: list[object] = [*module.values()]
+    for value in module.values():
+        if type in type(cast("object", value)).__mro__:  # `isinstance` would evaluate a lazy proxy
+            members += cast("dict[str, object]", vars(value)).values()
+    for value in members:
         if type(value) is FunctionType and value.__kwdefaults__:
             yield value.__kwdefaults__
 
