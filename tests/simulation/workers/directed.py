@@ -356,11 +356,47 @@ def pause_while_idle(simulation: Simulation) -> None:
     script.finish()
 
 
+def stop_for_calls_ahead(simulation: Simulation) -> None:
+    """Two calls ahead of an agent fail under ``on_error="stop"`` until the service is repaired."""
+    failing = {2, 3}
+
+    def make_app() -> Any:
+        app = onceflow.App(APP_ID, topic_partitions=1, session_timeout_ms=SESSION_S * 1000)
+        out = app.topic("out", value_serializer="json")
+
+        async def call(number: int) -> None:
+            await asyncio.sleep(0.3 if number == 1 else number / 100)
+            if number in failing:
+                raise ValueError(number)
+
+        @app.agent(app.topic("a", value_serializer="json"), ahead=call, on_error="stop")
+        async def copy(stream):
+            async for number, _ in stream:
+                await out.send(value=number)
+
+        return app
+
+    simulation.kafka.create_topic("a", 1)
+    for number in (1, 2, 3):
+        simulation.kafka.append("a", None, b"%d" % number)
+    simulation.is_expected_exit = lambda ended: "offset 1: ValueError: 2" in str(ended.error)
+    worker = simulation.add_worker(make_app)
+    worker.start()
+    if not simulation.wait_until(lambda: len(worker.exits) == 8, PATIENCE_S):
+        simulation.report("stalled", "the worker does not stop")
+    failing.clear()
+    simulation.wait_until(lambda: not simulation.kafka.lag(APP_ID, ["a"]), PATIENCE_S)
+    sent = [json.loads(each.value) for each in simulation.kafka.records("out")]
+    for problem in compare("send", sent, [1, 2, 3]):
+        simulation.report(*problem)
+
+
 SCENARIOS = {
     each.__name__: each
     for each in (
         *(late_duplicate_commit, unknown_outcome, zombie_sends_claim, zombie_commits_claim),
         *(kill_at_each_step, pause_while_idle, claim_fails_and_partition_leaves),
+        stop_for_calls_ahead,
         *(partition_lost, kill_with_unfinished_rows, prepare_response_lost, sink_loses_rows),
         *(scan_finds_orphan, scan_during_commit, scan_during_claim),
     )

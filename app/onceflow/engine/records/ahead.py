@@ -258,7 +258,8 @@ class AgentCalls:
             if verdict.stop_message is not None:
                 of = self.of(partition)
                 del of.called[offset]
-                of.stop = offset, verdict.stop_message
+                if of.stop is None or offset < of.stop[0]:  # the agent never gets past the first
+                    of.stop = offset, verdict.stop_message
                 self._stop_if_next(partition, of.stop)
                 return
             after_s = verdict.after_s
