@@ -27,8 +27,8 @@ def test_a_seed_repeats_exactly_in_another_process_and_in_another_order(outcomes
 
 
 def test_a_large_sweep_fails_for_a_path_or_pair_that_it_never_reached():
-    missed_path, missed_pair = coverage.REQUIRED[0], tuple(sorted(coverage.PAIRED)[:2])
-    paths = dict.fromkeys([*coverage.REQUIRED[1:], *coverage.PAIRED], 1)
+    missed_path, missed_pair = coverage.REQUIRED[-1], tuple(sorted(coverage.PAIRED)[:2])
+    paths = dict.fromkeys([*coverage.REQUIRED[:-1], *coverage.PAIRED], 1)
     pairs = [(a, b) for a in coverage.PAIRED for b in coverage.PAIRED if (a, b) != missed_pair]
     reached = coverage.Coverage()
     reached.add(Outcome(0, [], paths=paths, pairs=pairs))
