@@ -134,7 +134,7 @@ def test_a_reader_that_goes_first_no_longer_waits_for_the_one_that_did_before():
     gate, partition = Gate(Stamp(0, 0)), Partition("in", 0)
     one, other = readers = [Cursor(gate, print), Cursor(gate, print)]
     for first in readers:
-        first.first_until_s = max(one.first_until_s, room.time.monotonic()) + 60
+        first.first_until_s = max(one.first_until_s, room.env.monotonic()) + 60
         room.order(partition, readers)
     assert (one.resting, one.followers) == ({partition}, {})
     assert (other.resting, other.followers) == (set(), {partition: [one]})
