@@ -300,7 +300,12 @@ class Admin:
         question: Callable[[Any, float], T],
         timeout_s: float | None = None,
     ) -> T:
-        """Ask the brokers a question that another module of this room defines."""
+        """Send a request that another module of this package defines.
+
+        After `close`, the request is cancelled, like those that were in progress.
+        """
+        if self._is_closed:
+            raise asyncio.CancelledError
         bound_s = self.bound_s if timeout_s is None else timeout_s
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._executor, self._repeat, doing, question, bound_s)

@@ -22,6 +22,10 @@ from onceflow.observe.logs import keeping_keys
 P = ParamSpec("P")
 T = TypeVar("T")
 
+_STEP_S = 1.0
+"""A timeout is counted in steps of this length. A suspension of the whole process then costs one
+step, instead of making a healthy call look stuck."""
+
 
 def _name_of(call: Callable[..., object]) -> str:
     is_named = isinstance(call, (FunctionType, BuiltinFunctionType, MethodType))
@@ -61,13 +65,16 @@ class CallThread:
         self._submit(job)
         answer = asyncio.wrap_future(job.answer)
         try:
-            done, _ = await asyncio.wait({answer}, timeout=timeout_s)
+            left_s = timeout_s
+            while left_s > 0 and not answer.done():
+                await asyncio.wait({answer}, timeout=min(left_s, _STEP_S))
+                left_s -= _STEP_S
         except asyncio.CancelledError:
             # A call that has not begun is withdrawn: nobody wants it, and later calls would spend
             # their own time waiting for it.
             answer.cancel()
             raise
-        if not done:
+        if not answer.done():
             self._stuck_in = f"{_name_of(call)} (timeout: {timeout_s} s)"
             raise self._stuck(self._stuck_in)
         return cast("T", answer.result())
