@@ -1,9 +1,11 @@
 """A short sweep of the worker simulation, and the tools around it. `make sim` runs a long one."""
 
+import msgspec
 import pytest
 
-from simulation.workers import coverage
-from simulation.workers.sweep import Outcome, run_seeds
+from simulation.workers import coverage, mutations
+from simulation.workers.shrink import Shrinker
+from simulation.workers.sweep import Outcome, run_requests, run_seeds
 
 SEEDS = range(40)
 REPEATED = range(0, 40, 5)
@@ -35,6 +37,22 @@ def test_a_large_sweep_fails_for_a_path_or_pair_that_it_never_reached():
     assert reached.gaps() == []
     reached.seeds = coverage.SEEDS_FOR_PAIRS
     assert reached.gaps() == [missed_path, " with ".join(missed_pair)]
+
+
+@pytest.mark.long
+def test_a_failure_shrinks_to_a_small_plan_that_still_fails():
+    engine = mutations.subprocess_options("filter-before-take")
+    failure = mutations.search("filter-before-take").failure
+    shrinker = Shrinker(failure)
+    original = shrinker.plan
+    shrinker.run(**engine)
+    plan = shrinker.plan
+    assert (len(plan.agents), plan.workers, plan.faults) == (1, 1, ())
+    assert len(plan.records) <= 4 < len(original.records)
+    request = {"seed": shrinker.outcome.seed, "plan": msgspec.to_builtins(plan)}
+    [repeated] = run_requests([request], **engine)
+    assert repeated.digest == shrinker.outcome.digest
+    assert failure.problems[0][0] in repeated.kinds
 
 
 @pytest.mark.long
