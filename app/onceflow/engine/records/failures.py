@@ -470,7 +470,9 @@ class Failures(EndsWithEpoch):
         acknowledged it. If there is none, a reader had too much to read until it reached the
         others' position; the attempt is then replayed in smaller pieces.
         """
-        long_ago_s = env.monotonic() - self.context.settings.record_bound_s + WATCH_S
+        bound_s = self.context.settings.record_bound_s
+        # The watch notices a record a little late. That allowance must stay small beside the bound.
+        long_ago_s = env.monotonic() - bound_s + min(WATCH_S, bound_s / 4)
         for reader, held in working(self.gate.cursors):
             watched = self.watched.get(id(reader))
             watched_long = (

@@ -377,3 +377,24 @@ async def test_a_record_that_hangs_in_one_of_two_tasks_of_a_stream_is_dead_lette
     async with TopologyDriver(app, tmp_path) as driver:
         await process(driver, 1, 2)
         assert (values(driver, "out"), values(driver, "shop-dead-letter")) == ([2], [1])
+
+
+async def test_a_record_that_began_just_before_a_drain_timed_out_is_not_blamed(tmp_path):
+    app, orders, out = new_app(record_bound_s=2, on_error="skip")
+    released = asyncio.Event()
+
+    @app.agent(orders)
+    async def forward(stream):
+        async for order in stream:
+            await released.wait()
+            await out.send(value=order)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        runtime = runtime_of(app)
+        await driver.feed("orders", 7)
+        await until(lambda: runtime.gate.cursors[0].in_progress)
+        runtime.failures.watch()
+        runtime.failures.overdue(runtime.inbox.machine.commit_epoch)
+        released.set()
+        await driver.settle()
+        assert values(driver, "out") == [7]
