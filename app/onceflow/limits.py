@@ -423,7 +423,7 @@ RESTORE_PROGRESS_S = 1.0
 """How often a running restore is logged and shown."""
 
 WATCH_S = 2.0
-"""The watch has surely noticed a record that is being processed for so long."""
+"""A record that begins within this time after the gate closed is blamed if the drain times out."""
 
 PIECE_RECORDS_FIRST = 128
 """Records of the first piece of a partition with several readers."""

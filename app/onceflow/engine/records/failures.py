@@ -127,6 +127,7 @@ class Failures(EndsWithEpoch):
     def __post_init__(self) -> None:
         self.watched: dict[int, _Watched] = {}
         self.at_closing: list[HandedOut] = []
+        self._second_look: asyncio.TimerHandle | None = None
         self.aborts = 0
         self.handled: list[BaseException] = []
         self.handled_at: Stamp | None = None
@@ -460,25 +461,26 @@ class Failures(EndsWithEpoch):
         self.inbox.post(ev.RecordFailed(stamp, 0.0, verdict.stop_message))
 
     def draining(self) -> None:
-        """Note which records are in hand when the gate closes."""
-        self.at_closing = [held for _, held in working(self.gate.cursors)]
+        """Note which records are in flight when the gate closes, and shortly afterwards."""
+        self.at_closing = []
+        self._note_in_flight()
+        if self._second_look is not None:
+            self._second_look.cancel()
+        after_s = min(WATCH_S, self.context.settings.record_bound_s / 4)
+        self._second_look = asyncio.get_running_loop().call_later(after_s, self._note_in_flight)
+
+    def _note_in_flight(self) -> None:
+        self.at_closing += [held for _, held in working(self.gate.cursors)]
 
     def overdue(self, commit_epoch: CommitEpoch) -> None:
         """Handle a drain that took longer than the record bound.
 
-        The record to blame was in hand that long, or a ``noack()`` stream's reader never
-        acknowledged it. If there is none, a reader had too much to read until it reached the
-        others' position; the attempt is then replayed in smaller pieces.
+        The record to blame was in flight for nearly all of that time, or a ``noack()`` stream's
+        reader never acknowledged it. If there is none, a reader had too much to read until it
+        reached the others' position; the attempt is then replayed in smaller pieces.
         """
-        bound_s = self.context.settings.record_bound_s
-        # The watch notices a record a little late. That allowance must stay small beside the bound.
-        long_ago_s = env.monotonic() - bound_s + min(WATCH_S, bound_s / 4)
         for reader, held in working(self.gate.cursors):
-            watched = self.watched.get(id(reader))
-            watched_long = (
-                watched is not None and watched.held == held and watched.since_s <= long_ago_s
-            )
-            if watched_long or held in self.at_closing:
+            if held in self.at_closing:
                 self._blame(reader, self._too_slow(), FailureKind.TOO_SLOW)
                 return
         unacknowledged = self.gate.unacknowledged()

@@ -398,3 +398,25 @@ async def test_a_record_that_began_just_before_a_drain_timed_out_is_not_blamed(t
         released.set()
         await driver.settle()
         assert values(driver, "out") == [7]
+
+
+async def test_a_record_that_hangs_from_just_after_the_gate_closed_is_blamed(tmp_path):
+    app, orders, out = new_app(record_bound_s=8, on_error="skip")
+
+    @app.agent(orders)
+    async def forward(stream):
+        async for order in stream:
+            await asyncio.sleep(3600 if order == 1 else 0)
+            await out.send(value=order)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        failures = runtime_of(app).failures
+        await driver.feed("orders", 1)
+        await until(lambda: runtime_of(app).gate.cursors[0].in_progress)
+        failures.draining()
+        failures.at_closing.clear()  # as if the record had begun only now
+        await until(lambda: failures.at_closing)
+        failures.overdue(runtime_of(app).inbox.machine.commit_epoch)
+        assert failures.policy.given_up(ORDERS) == {0: {forward.name}}
+        await process(driver, 2)
+        assert values(driver, "out") == [2]
