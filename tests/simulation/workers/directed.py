@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -44,6 +45,7 @@ class Script:
         self.simulation = simulation
         self.network = simulation.kafka.network
         self.database = Database(simulation.scheduler)
+        self.group_protocol = "classic"
         self._partitions = partitions
         self._numbers: list[int] = []
         self._sinks: list[TwoPhaseSink] = []
@@ -54,7 +56,10 @@ class Script:
 
     def _make_app(self) -> Any:
         app = onceflow.App(
-            APP_ID, topic_partitions=self._partitions, session_timeout_ms=SESSION_S * 1000
+            APP_ID,
+            topic_partitions=self._partitions,
+            session_timeout_ms=SESSION_S * 1000,
+            group_protocol=self.group_protocol,
         )
         out = app.topic("out", value_serializer="json")
         counts = app.Table("counts", default=int)
@@ -233,6 +238,24 @@ def claim_fails_and_partition_leaves(simulation: Simulation) -> None:
     script.finish()
 
 
+def zombie_reads_newer_backup(simulation: Simulation) -> None:
+    """A worker finds no offsets, is cut off, and then reads the offset backup of its successor."""
+    script = Script(simulation)
+    script.group_protocol = "consumer"  # Its members learn of an expired session from the broker.
+
+    def stall(record: logging.LogRecord) -> None:
+        if str(record.msg).startswith("task_taken_over") and len(simulation.workers) == 1:
+            script.network.isolate(process := simulation.scheduler.current)
+            simulation.scheduler.call_later(EXPIRY_S + 3, script.network.heal, process)
+            script.start_worker()
+            script.append(-1)
+
+    simulation.on_log.append(stall)
+    script.start_worker()
+    simulation.sleep(3 * EXPIRY_S)
+    script.finish()
+
+
 def partition_lost(simulation: Simulation) -> None:
     """A worker that has written to the sink is cut off until another has its partition."""
     script = Script(simulation, partitions=2)
@@ -396,7 +419,7 @@ SCENARIOS = {
     for each in (
         *(late_duplicate_commit, unknown_outcome, zombie_sends_claim, zombie_commits_claim),
         *(kill_at_each_step, pause_while_idle, claim_fails_and_partition_leaves),
-        stop_for_calls_ahead,
+        *(stop_for_calls_ahead, zombie_reads_newer_backup),
         *(partition_lost, kill_with_unfinished_rows, prepare_response_lost, sink_loses_rows),
         *(scan_finds_orphan, scan_during_commit, scan_during_claim),
     )

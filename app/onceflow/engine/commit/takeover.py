@@ -129,7 +129,8 @@ class TakeoverDriver:
                 await self.membership.hooks.assignments_applied()
                 self.steps.ledger.all_ended(settled)
                 kept = await self._kept(starts)
-                if (error := self._changed(starts) or self._set_back(starts, kept)) is not None:
+                error = self._changed(starts) or await self._set_back(starts, kept)
+                if error is not None:
                     self.context.fail(error)
                     return
                 await self._read_earlier(starts, kept)
@@ -168,13 +169,16 @@ class TakeoverDriver:
         changelogs = changelogs_of(context)
         return changed(context.app.conf.id, positions.known_topics, present, changelogs, grown)
 
-    def _set_back(
+    async def _set_back(
         self, starts: Mapping[Partition, ev.Start], kept: Mapping[Partition, KeptPosition]
     ) -> DataAtRisk | None:
         """Return the error if another tool has set offsets back, below what the tables have."""
         for partition, at in sorted(kept.items()):
             start = starts[partition]
             if start.is_new and at.metadata and start.offset < at.offset and self.context.sources():
+                now = await self._read(frozenset({partition}), Stability.LATEST)
+                if now[partition].marker is not None:
+                    continue  # Another worker has claimed it since; Kafka will reject our claim.
                 name = f"{partition.topic}:{partition.number}"
                 return DataAtRisk(
                     f"Another tool has moved the committed offset of {name} back from {at.offset} "
