@@ -232,10 +232,18 @@ class Settings(BaseModel):
     that a restart causes no rebalance. The default is "stay" if worker_id is set, otherwise
     "leave". With group_protocol=consumer, only worker_id decides."""
 
-    after: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,200}$")] | None = None
+    upgrade_from: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,200}$")] | None = None
     """Blue/green upgrade: the id of the application that this version replaces. Until the cutover,
-    this version runs in shadow mode and does not read past the committed offsets of the old
-    version."""
+    this version keeps a copy of that application's tables and emits no output. It is needed only
+    for the first start; afterwards the role is read from Kafka."""
+
+    rebuild: tuple[str, ...] = ()
+    """With upgrade_from: the tables and joins to compute from the input, instead of copying their
+    state. A list of names, or one string with commas between them."""
+
+    after: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,200}$")] | None = None
+    """Like upgrade_from, but every table is computed from the input, and all agents run in shadow
+    mode until the cutover."""
 
     renamed: Annotated[str, Field(pattern=r"^[^=,]+=[^=,]+(,[^=,]+=[^=,]+)*$")] | None = None
     """Blue/green upgrade: the tables and agents that have a different name in the old version, as
@@ -445,6 +453,13 @@ class Settings(BaseModel):
             for name, each in value.items()
         }
 
+    @field_validator("rebuild", mode="before")
+    @classmethod
+    def _split_names(cls, value: object) -> object:
+        if isinstance(value, str):
+            return tuple(name.strip() for name in value.split(",") if name.strip())
+        return tuple(cast("list[object]", value)) if isinstance(value, list | set) else value
+
     @field_validator("http")
     @classmethod
     def _check_http(cls, value: str) -> str:
@@ -476,7 +491,17 @@ class Settings(BaseModel):
             )
         if self.run_records > self.in_flight_records:
             raise ValueError("run_records must not exceed in_flight_records")
+        if self.upgrade_from and self.after:
+            raise ValueError(
+                "upgrade_from cannot be combined with after: the first carries the old version's "
+                "tables over, and the second rebuilds all of them"
+            )
         return self
+
+    @property
+    def predecessor(self) -> str:
+        """The id of the application that this version is configured to replace; "" if none."""
+        return self.upgrade_from or self.after or ""
 
     @property
     def keep_past_ms(self) -> int:

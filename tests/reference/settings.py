@@ -22,7 +22,9 @@ GROUPS = {
     "Memory and backpressure": "state_memory_bytes in_flight_records in_flight_bytes run_records",
     "HTTP server": "http http_tls_cert http_tls_key http_token http_token_file http_exposure "
     "http_state_token_file http_tls_ca http_advertised",
-    "Upgrades and state history": "after renamed silent_calls keep_past verify_past typed_keys",
+    "Upgrades and state history": (
+        "upgrade_from rebuild after renamed silent_calls keep_past verify_past typed_keys"
+    ),
     "Schema Registry": "schema_registry schema_registry_token schema_registry_tls schema_subjects "
     "schema_registration",
     "Coordinator cluster": "coordinator coordinator_cluster coordinator_tls coordinator_token_file",

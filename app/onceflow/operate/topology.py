@@ -147,7 +147,7 @@ def resources_of(topology: Topology, settings: Settings) -> Resources:
                 ("DESCRIBE", "WRITE"),
                 "transactions, and fencing of failed workers",
             ),
-            *(_rights_beside(topology.app, settings.after) if settings.after else ()),
+            *(_rights_beside(topology.app, other) if (other := settings.predecessor) else ()),
         ),
     )
 

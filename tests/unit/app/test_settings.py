@@ -64,6 +64,8 @@ def test_defaults_are_those_of_the_design():
         "session_timeout_ms": 10_000,
         "worker_id": None,
         "on_stop": None,
+        "upgrade_from": None,
+        "rebuild": (),
         "after": None,
         "renamed": None,
         "silent_calls": SilentCalls.REFUSE,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 import faust
@@ -136,6 +136,8 @@ class App(faust.App):
             session_timeout_ms: int = 10_000,
             worker_id: str | None = None,
             on_stop: Literal["leave", "stay"] | None = None,
+            upgrade_from: str | None = None,
+            rebuild: Iterable[str] = (),
             after: str | None = None,
             renamed: str | None = None,
             silent_calls: Literal["refuse", "allow"] = "refuse",

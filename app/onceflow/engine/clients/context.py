@@ -230,7 +230,7 @@ class Context:
     @property
     def has_twin(self) -> bool:
         """Whether another version has agents of the same names, so that topics need its id."""
-        return is_elsewhere() or bool(self.succession.begun.after or self.settings.after)
+        return is_elsewhere() or bool(self.succession.begun.after or self.settings.predecessor)
 
     @property
     def stands_still(self) -> bool:

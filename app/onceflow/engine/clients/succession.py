@@ -15,6 +15,7 @@ import orjson
 from onceflow.decisions.clocks import latest_known
 from onceflow.decisions.marker import KeptPosition
 from onceflow.decisions.succession import ALONE, SILENT, STANDING, Closed, Role, Stage, Windows
+from onceflow.decisions.upgrade import StandbyPlan
 from onceflow.ids import Partition
 from onceflow.kafka.plain import Delivery
 
@@ -162,6 +163,10 @@ class Succession:
             not read. It has to read them to their end before it may rest.
         own: those of these to which the other version does not send either. So their records have
             to come from this one, also while it is silent.
+        ancestors: as in the `Manifest`.
+        allows_calls: whether the upgrade permits external calls in shadow mode although this
+            version's own setting does not: the new version permits them, or the rollback does.
+        plan: what this version does while it is not active.
         left_out: records that agents of the other version have given up, with these agents. They
             are left out here as well, until they are sent back.
     """
@@ -176,6 +181,9 @@ class Succession:
         self.names: Mapping[str, str] = {}
         self.between = self.own = frozenset[str]()
         self.gives_back = False
+        self.ancestors: tuple[str, ...] = ()
+        self.allows_calls = False
+        self.plan = StandbyPlan()
         self.left_out: dict[Partition, dict[int, set[str]]] = {}
         self._repartition_topics = repartition_topics
 
