@@ -25,7 +25,7 @@ from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
 
 from onceflow import limits
 from onceflow.environment import env
-from onceflow.errors import DataAtRisk, Unreachable
+from onceflow.errors import ConfigError, DataAtRisk, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig, Hooks, Isolation, reader_config
 from onceflow.kafka.errors import Connection, classified, classify
@@ -125,6 +125,8 @@ class ChangelogReader:
     The first `poll` takes the consumer. A reused one may have dead connections, or metadata from
     before an outage or of a deleted topic. So at its first error, or when it makes no progress, a
     new consumer continues at the same positions, and only the errors of that one are raised.
+    A consumer is also replaced after a `ConfigError`: librdkafka reports a missing ACL only once,
+    so a caller that retries would otherwise take a lasting denial for an idle partition.
 
     Args:
         config: shared settings.
@@ -160,7 +162,7 @@ class ChangelogReader:
         self._position = {p: self._start(p, at, marks[p].low) for p, at in positions.items()}
         self._consumer: Consumer | None = None
         self._failure: Exception | None = None
-        self._is_reused = self._has_failed = False
+        self._is_reused = self._has_failed = self._is_denied = False
         self._progress_s = 0.0
         self._assigned_again = 0
 
@@ -178,18 +180,18 @@ class ChangelogReader:
             return ask(own)
 
     def _current_consumer(self) -> Consumer:
-        """Return the consumer to poll; take one at first, and replace a reused one that failed."""
+        """Return the consumer to poll; take one at first, and replace one that is of no use."""
         if self._consumer is None:
             # Without anything left to read, silence would not reveal a broken consumer.
             idle = self._pool.acquire() if self._pool is not None and self.remaining() else None
             self._is_reused, self._progress_s = idle is not None, env.monotonic()
             self._consumer = _new_consumer(self._config, self._isolation) if idle is None else idle
             self._assign(self._consumer)
-        elif self._is_reused and (self._has_failed or self._is_stalled()):
-            reused, self._consumer = self._consumer, _new_consumer(self._config)
-            self._is_reused = self._has_failed = False
+        elif self._is_denied or (self._is_reused and (self._has_failed or self._is_stalled())):
+            former, self._consumer = self._consumer, _new_consumer(self._config, self._isolation)
+            self._is_reused = self._has_failed = self._is_denied = False
             self._assign(self._consumer)
-            reused.close()
+            former.close()
         return self._consumer
 
     def _is_stalled(self) -> bool:
@@ -261,8 +263,9 @@ class ChangelogReader:
             self._assigned_again += 1
             self._assign(consumer)
             return
-        if self._failure is None:
-            self._failure = classify(error, f"read {partition.topic}[{partition.number}]")
+        failure = classify(error, f"read {partition.topic}[{partition.number}]")
+        self._is_denied |= isinstance(failure, ConfigError)
+        self._failure = self._failure or failure
 
     def _is_mistaken(self, error: KafkaError, partition: Partition, offset: int | None) -> bool:
         """Whether an error is about a position that we did not ask for.

@@ -97,6 +97,12 @@ class Trouble:
         self._last_denial_s = now_s
         return now_s - self._first_denial_s <= DENIAL_S_MAX
 
+    def note_or_raise(self, error: OnceflowError) -> None:
+        """Remember an error after which the caller retries; raise it if it is not transient."""
+        if not self.is_transient(error):
+            raise error
+        self.note(error)
+
     def note(self, error: BaseException) -> None:
         """Remember an error. Thread-safe."""
         self._last = error, env.monotonic()

@@ -58,23 +58,25 @@ class UnassignedSends:
             result = await clients.transaction_thread.run(
                 self._flush_and_commit, transaction, timeout_s=bound_s
             )
-        except CallTimedOut as error:
-            result = EndResult(EndOutcome.UNKNOWN, True, bound_s, error)
+        except CallTimedOut as stuck:
+            result = EndResult(EndOutcome.UNKNOWN, True, bound_s, stuck)
         if result is not None and result.outcome is EndOutcome.COMMITTED:
             sender.committed()
             self.inbox.commits += 1
+            self.context.trouble.has_committed = True
             if result.spent:
                 await clients.replace_spent()
             return
-        if result is not None and isinstance(result.error, ConfigError):
-            self.context.fail(await self.refusals.named(result.error))
+        error = None if result is None else result.error
+        if isinstance(error, ConfigError) and not self.context.trouble.is_transient(error):
+            self.context.fail(await self.refusals.named(error))
             return
         if result is not None and result.outcome in {EndOutcome.UNKNOWN, EndOutcome.FENCED}:
             sender.unknown()
         else:
             await abort_transaction(clients)
             sender.aborted()
-        if result is not None and isinstance(result.error, SerializationError):
+        if isinstance(error, SerializationError):
             await self.sender.declarations.reread_bounds(self.refusals.written_to())
         await clients.replace_spent()
         self._not_before_s = env.monotonic() + REFUSED_BACKOFF_S

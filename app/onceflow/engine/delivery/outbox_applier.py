@@ -22,6 +22,7 @@ from onceflow.engine.records.dead_letters import ROWS, SINK, headers_of
 from onceflow.environment import env
 from onceflow.errors import (
     DataAtRisk,
+    OnceflowError,
     OutcomeUnknown,
     OutsideRecord,
     ParticipantUnavailable,
@@ -223,7 +224,8 @@ class OutboxWatch:
             try:
                 await self._look()
                 await self._trim()
-            except Unreachable as error:
+            except OnceflowError as error:
+                self.context.trouble.note_or_raise(error)
                 log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
 
     async def _look(self) -> None:
@@ -363,7 +365,8 @@ class Applier(OutboxState):
                 log.info(LogEvent.OUTBOX_MOVED, sink=self.sink.name, error=str(error))
             except ParticipantUnavailable as error:
                 self._failed(error)
-            except Unreachable as error:
+            except OnceflowError as error:
+                self.context.trouble.note_or_raise(error)
                 log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
             await self._drop_reader()
             await asyncio.sleep(self._wait_s)

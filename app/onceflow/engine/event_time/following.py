@@ -14,7 +14,7 @@ from onceflow.decisions.clocks import HOLD_MS_MAX, Holder, Patience, Progress
 from onceflow.decisions.followed import Look, Marks, SourceClocks
 from onceflow.decisions.marker import CommittedOffset
 from onceflow.engine.clients.log_ends import LogEnds
-from onceflow.errors import Unreachable
+from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.offsets import Stability
 from onceflow.kafka.statistics import ANSWER_AGE_S_MAX
@@ -54,9 +54,9 @@ class Following:
                 silent = asyncio.get_running_loop().call_later(ANSWER_AGE_S_MAX, self._unseen)
                 try:
                     await self._look(own, now_ms, age_ms)
-                except Unreachable as error:
+                except OnceflowError as error:
                     self._unseen()
-                    self._context.trouble.note(error)
+                    self._context.trouble.note_or_raise(error)
                 finally:
                     silent.cancel()
 

@@ -34,7 +34,7 @@ from onceflow.engine.tables.aggregate import WindowedAggregate
 from onceflow.engine.tables.join_table import JoinTable
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.environment import env
-from onceflow.errors import StandsStill, Unreachable
+from onceflow.errors import OnceflowError, StandsStill
 from onceflow.ids import Partition
 from onceflow.kafka.offsets import Stability
 from onceflow.observe.events import LogEvent
@@ -185,8 +185,8 @@ class BoundedRun:
                     partitions = frozenset([each for each in partitions if each.topic in topics])
                 if partitions:
                     return await self._runtime.clients.admin.end_offsets(partitions)
-            except Unreachable as error:
-                self._runtime.trouble.note(error)
+            except OnceflowError as error:
+                self._runtime.trouble.note_or_raise(error)
             await self._wait({"worker startup": 1})
 
     async def _left(self, ends: Mapping[Partition, int]) -> dict[str, int]:
@@ -205,8 +205,8 @@ class BoundedRun:
             }
             busy = [each.name for each in self._runtime.table_joins if each.is_busy()]
             return left | {f"join {name}": 1 for name in busy}
-        except Unreachable as error:
-            self._runtime.trouble.note(error)
+        except OnceflowError as error:
+            self._runtime.trouble.note_or_raise(error)
             return {"Kafka is unavailable": 1}
 
     async def _left_in_sinks(self) -> dict[str, int]:
@@ -215,8 +215,8 @@ class BoundedRun:
         appliers = runtime.outbox_sinks.appliers.items()
         try:
             left = {f"sink {name}": 1 for name, each in appliers if not await each.is_drained()}
-        except Unreachable as error:
-            runtime.trouble.note(error)
+        except OnceflowError as error:
+            runtime.trouble.note_or_raise(error)
             return {"Kafka is unavailable": 1}
         if runtime.inbox.machine.branch.is_left:
             left["prepared transactions in two-phase-commit sinks"] = 1

@@ -31,7 +31,7 @@ from onceflow.engine.records.dead_letters import AGENT, OFFSET, PARTITION, TOPIC
 from onceflow.engine.records.input import HeldBy
 from onceflow.engine.runtime.succession_refusals import refuse_loud, refuse_moved_keys
 from onceflow.environment import env
-from onceflow.errors import ApplicationEnded, ConfigError, OnceflowError, Unreachable
+from onceflow.errors import ApplicationEnded, ConfigError, OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.changelog import LOG_START, poll_on
 from onceflow.kafka.offsets import CommittedOffsets, Pending, Stability
@@ -160,8 +160,10 @@ class SuccessionWatch:
                 continue  # its topics are not known yet, or it may not write there
             try:
                 await self.look()
-            except (Unreachable, Pending) as error:
-                self._parts.trouble.note(error)
+            except Pending as pending:
+                self._parts.trouble.note(pending)
+            except OnceflowError as error:
+                self._parts.trouble.note_or_raise(error)
 
     async def claiming(self) -> None:
         """Read nothing until the role is looked up behind the claim that begins.

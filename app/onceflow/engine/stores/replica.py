@@ -18,11 +18,12 @@ import asyncio
 from bisect import bisect_left
 from collections.abc import Callable, Container, Iterator
 from concurrent.futures import Executor
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from onceflow.engine.clients.context import wall_ms
 from onceflow.environment import env
-from onceflow.errors import Unreachable, invariant
+from onceflow.errors import invariant
 from onceflow.ids import Partition
 from onceflow.kafka.changelog import LOG_START, ChangelogReader
 from onceflow.kafka.records import Run
@@ -221,14 +222,9 @@ class Replicas:
 
     async def _follow(self, reader: ChangelogReader) -> None:
         """Loop root: read and write; retry while brokers are away."""
+        poll = partial(self._on_thread, reader.poll, REPLICA_POLL_RECORDS, REPLICA_POLL_S)
         while True:
-            try:
-                runs = await self._on_thread(reader.poll, REPLICA_POLL_RECORDS, REPLICA_POLL_S)
-            except Unreachable as error:
-                log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
-                await asyncio.sleep(REPLICA_POLL_S)
-                continue
-            for run in runs:
+            for run in await self._clients.answered(poll):
                 for _ in self._by_topic[run.topic].load(run, wall_ms()):
                     await asyncio.sleep(0)
             self._stored_to = {each: reader.position(each) for each in self.partitions}

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 from confluent_kafka import KafkaError, Message
 
-from onceflow.errors import DataAtRisk, Unreachable
+from onceflow.errors import ConfigError, DataAtRisk, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka import changelog
 from onceflow.kafka.changelog import ChangelogReader, ReaderPool, poll_on
@@ -143,3 +143,17 @@ def test_the_error_of_the_replacement_is_raised(monkeypatch):
     truncated = [news(P, KafkaError.OFFSET_OUT_OF_RANGE)]
     with pytest.raises(DataAtRisk):
         Consumers(monkeypatch, [truncated], [truncated]).read(7)
+
+
+def test_a_lasting_denial_is_raised_by_every_poll(monkeypatch):
+    """Each client reports it only once."""
+    denied = news(P, KafkaError.TOPIC_AUTHORIZATION_FAILED)
+    consumers = Consumers(monkeypatch, [], [[record(P, 7), denied]], [[denied]], [[record(P, 8)]])
+    reader = ChangelogReader(ClientConfig("127.0.0.1:1"), {P: 7}, watermarks=ENDS)
+    assert [[*run.offsets] for run in reader.poll(10, 0.0)] == [[7]]
+    for _ in range(2):
+        with pytest.raises(ConfigError):
+            reader.poll(10, 0.0)
+    assert [[*run.offsets] for run in reader.poll(10, 0.0)] == [[8]]
+    assert consumers.created[-1].assigned == [[("log", 0, 8)]]
+    assert [each.is_closed for each in consumers.created[1:]] == [True, True, False]
