@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from onceflow.decisions.marker import KeptPosition
@@ -61,6 +62,11 @@ class KeyForms:
         self._settling: dict[tuple[str, asyncio.AbstractEventLoop], asyncio.Task[None]] = {}
         self._other_form: str | None = None
         """The name of a worker that wrote quotes after the application had settled on none."""
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a send waits until the form of its topic is known."""
+        return bool(self._settling)
 
     def has_quotes(self, topic: str) -> bool:
         """Return whether the keys of a topic are written with quotes, as far as that is known."""
@@ -123,7 +129,11 @@ class KeyForms:
         # Without a worker, each thread may send on a loop of its own.
         key = topic, asyncio.get_running_loop()
         if key not in self._settling:
-            self._settling[key] = asyncio.ensure_future(self._find_form(topic))
+            # The sending record must not see an outage as its own error.
+            finding = self._clients.answered(
+                partial(self._find_form, topic), self._clients.patience_s
+            )
+            self._settling[key] = asyncio.ensure_future(finding)
             self._settling[key].add_done_callback(lambda _: self._settling.pop(key))
         await asyncio.shield(self._settling[key])
 

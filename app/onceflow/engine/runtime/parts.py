@@ -76,6 +76,7 @@ class Parts(Context):
         self.declarations = Declarations(app, clients, replication_factor)
         self.waits_for_kafka = lambda: (
             self.declarations.is_waiting
+            or self.key_forms.is_waiting
             or clients.admin.silent_s > self.settings.record_bound_s / 2
         )
         self.positions = Positions(app.conf.id, clients, self.declarations)

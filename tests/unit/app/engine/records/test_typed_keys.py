@@ -14,7 +14,7 @@ import onceflow
 from onceflow.decisions.marker import KeptPosition
 from onceflow.engine.clients.positions import KeysNote
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.errors import ConfigError, TopologyError
+from onceflow.errors import ConfigError, TopologyError, Unreachable
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
 
@@ -128,6 +128,30 @@ async def test_concurrent_first_sends_share_one_inquiry_and_keep_their_order(tmp
         await driver.settle()
         assert [record.value for record in driver.outputs("totals")] == [b"0", b"1", b"2"]
     assert asked == ["totals"]
+
+
+async def test_an_outage_at_the_first_send_is_not_blamed_on_the_record(tmp_path, monkeypatch):
+    app = onceflow.App("shop", topic_partitions=1, on_error="dead_letter")
+    totals, calls, waits = app.topic("totals", key_type=UUID), [], []
+
+    async def is_quoted_in(_topic):
+        waits.append(runtime_of(app).waits_for_kafka())
+        if len(waits) == 1:
+            raise Unreachable("list offsets: no response")
+        return False
+
+    @app.agent(app.topic("orders"))
+    async def send(stream):
+        async for order in stream:
+            calls.append(order)
+            await totals.send(key=ID, value=order)
+
+    monkeypatch.setattr(runtime_of(app).key_forms, "_is_quoted_in", is_quoted_in)
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed("orders", 7)
+        await driver.settle()
+        assert [record.value for record in driver.outputs("totals")] == [b"7"]
+    assert (calls, waits) == ([7], [True, True])
 
 
 async def keys_behind(keys, directory, partitions=1, **options):
