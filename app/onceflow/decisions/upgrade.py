@@ -59,6 +59,8 @@ class Manifest(Struct, frozen=True):
         rebuild: the tables and joins that it computed instead of carrying them.
         ancestors: the ids of the versions that it descends from, the most recent one first.
         allows_calls: whether its agents may call external services in shadow mode.
+        agents: the names of its agents.
+        repartition_topics: the topics that onceflow keeps between its agents.
     """
 
     tables: dict[str, TableDefinition] = field(default_factory=dict[str, TableDefinition])
@@ -67,6 +69,8 @@ class Manifest(Struct, frozen=True):
     rebuild: tuple[str, ...] = ()
     ancestors: tuple[str, ...] = ()
     allows_calls: bool = False
+    agents: tuple[str, ...] = ()
+    repartition_topics: tuple[str, ...] = ()
 
 
 class Treatment(StrEnum):

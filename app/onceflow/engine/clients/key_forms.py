@@ -7,7 +7,8 @@ The first rule that applies decides:
 1. The setting ``typed_keys``.
 2. The note in the offset backup topic, which workers write with their first claim.
 3. The release of the worker that last claimed partitions, which its note shows.
-4. For an application without such a past, the latest records of each topic.
+4. For a new version in a blue/green upgrade, the form of its predecessor.
+5. For an application without such a past, the latest records of each topic.
 """
 
 from __future__ import annotations
@@ -89,15 +90,27 @@ class KeyForms:
             last_worker(kept),
         )
         was_quoting = worker is not None and worker.writes_quotes
-        if self.note is None:
+        note = self.note
+        if note is None:
             has_past = any(" " not in each.topic for each in kept) or worker is not None
-            note = noted or KeysNote(is_quoted=was_quoting, is_inherited=has_past)
-            self.note = note if setting == "auto" else note._replace(is_quoted=setting == "quoted")
-            self._positions.keys_note = self.note
-            self._has_notes = True
-        if worker is not None and was_quoting and setting == "auto" and not self.note.is_quoted:
+            note = self._adopt(noted or KeysNote(is_quoted=was_quoting, is_inherited=has_past))
+        if worker is not None and was_quoting and setting == "auto" and not note.is_quoted:
             self._other_form = worker.name
         self._check(self.is_quoted)
+
+    def inherit(self, other_notes: Mapping[Partition, KeptPosition]) -> None:
+        """Adopt the form of the predecessor, which has routed the state; at the first start."""
+        worker = last_worker(other_notes)
+        was_quoting = worker is not None and worker.writes_quotes
+        self._adopt(keys_note(other_notes) or KeysNote(is_quoted=was_quoting, is_inherited=True))
+
+    def _adopt(self, note: KeysNote) -> KeysNote:
+        """Go by a note, unless the setting overrides it; the next claim records the result."""
+        setting = self._context.settings.typed_keys
+        self.note = note if setting == "auto" else note._replace(is_quoted=setting == "quoted")
+        self._positions.keys_note = self.note
+        self._has_notes = True
+        return self.note
 
     def _check(self, topics: Iterable[str]) -> None:
         names = ", ".join(sorted(topics))

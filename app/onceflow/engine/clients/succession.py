@@ -16,6 +16,7 @@ from onceflow.decisions.clocks import latest_known
 from onceflow.decisions.marker import KeptPosition
 from onceflow.decisions.succession import ALONE, SILENT, STANDING, Closed, Role, Stage, Windows
 from onceflow.decisions.upgrade import StandbyPlan
+from onceflow.engine.clients.lineage import Lineage
 from onceflow.ids import Partition
 from onceflow.kafka.plain import Delivery
 
@@ -167,6 +168,7 @@ class Succession:
         allows_calls: whether the upgrade permits external calls in shadow mode although this
             version's own setting does not: the new version permits them, or the rollback does.
         plan: what this version does while it is not active.
+        lineage: the versions that were active before, whose dead letters concern this one.
         left_out: records that agents of the other version have given up, with these agents. They
             are left out here as well, until they are sent back.
     """
@@ -184,6 +186,7 @@ class Succession:
         self.ancestors: tuple[str, ...] = ()
         self.allows_calls = False
         self.plan = StandbyPlan()
+        self.lineage = Lineage()
         self.left_out: dict[Partition, dict[int, set[str]]] = {}
         self._repartition_topics = repartition_topics
 
@@ -194,8 +197,10 @@ class Succession:
 
     @property
     def predecessors(self) -> tuple[str, ...]:
-        """The other version, if this one has to process what that one has sent to itself."""
-        return (self.role.other,) if self.begun.after or self.is_silent else ()
+        """The addresses of the replayed records that this version processes, besides its id."""
+        # Release c43723ae records no lineage, only the version that it began after.
+        former = *self.lineage.former, self.begun.after
+        return (*former, self.role.other, self.lineage.repair_id) if self.is_silent else former
 
     @property
     def stands_still(self) -> bool:

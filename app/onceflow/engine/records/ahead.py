@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from onceflow.decisions.ahead import CallTurns, Room, Turn
 from onceflow.decisions.failures import EndNow, FailureKind
-from onceflow.engine.records.dead_letters import is_for_another, readers_of
+from onceflow.engine.records.dead_letters import is_for_another, recipients
 from onceflow.engine.records.event import AheadEvent, RecordEvent, RecordRef, current_event_ref
 from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
 from onceflow.engine.records.input import Input, Inputs
@@ -369,7 +369,7 @@ class Calls(EndsWithEpoch):
         if is_for_another(self.context.app_ids, run, index):
             return True
         owners = [each.owner for each in self._cursors(run.partition)]
-        named = readers_of(run, index).intersection(owners)
+        named = recipients(run, index, owners, self.context.succession.lineage)
         return bool(named) and agent not in named
 
     def going(self, run: Run) -> int:

@@ -6,13 +6,14 @@ one dead letter, however often the epoch is replayed.
 
 `onceflow dlq replay` sends such records back to their topic. It adds the dead letter's header
 `READERS`, as the last one, with the application's id, so that only the agents that gave up the
-record get it again. Other readers of the topic have processed it long ago.
+record get it again. Other readers of the topic have processed it long ago. `clients.lineage` has
+the rules for an application with several versions.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -23,6 +24,7 @@ import orjson
 from onceflow.decisions import epoch_events as ev
 from onceflow.decisions.failures import Ending
 from onceflow.engine.clients.context import Context, wall_ms
+from onceflow.engine.clients.lineage import Failure, Lineage
 from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded, Inbox
 from onceflow.engine.records.reader import Blamed, Suspected
 from onceflow.errors import SerializationError
@@ -45,7 +47,11 @@ log = EventLogger(__name__)
 READERS: Final = "onceflow-readers"
 """Header with a topic, the names of agents, and perhaps an application, as
 ``["orders", "charge", {"app": "shop"}]``. It has no meaning in other topics, because programs may
-pass headers on."""
+pass headers on. The agents of ``{"app": "shop-v2", "of": "shop"}`` have the names of version
+``shop``. A dead letter that was written in shadow mode has ``{"shadow": true}``."""
+
+NOBODY: Final = frozenset({""})
+"""Stands for the agents of a record that none gets."""
 
 TOPIC = "onceflow-topic"
 PARTITION = "onceflow-partition"
@@ -78,17 +84,56 @@ def _named(topic: str, headers: Headers | None) -> list[Any]:
     """Return what the last header of a record names besides the topic."""
     if not headers or headers[-1][0] != READERS:
         return []
+    return _parsed(topic, headers[-1][1])
+
+
+def _parsed(topic: str, readers: bytes | str | None) -> list[Any]:
+    """Return what the value of the header `READERS` names besides the topic."""
     try:
-        named = orjson.loads(headers[-1][1] or b"")
+        named = orjson.loads(readers or b"")
     except ValueError:  # another program has a header of this name
         return []
     return named[1:] if isinstance(named, list) and named[:1] == [topic] else []
 
 
+def _split(named: list[Any]) -> tuple[list[str], dict[str, Any]]:
+    """Return the agents that a header names, and its other fields."""
+    fields: list[dict[str, Any]] = [each for each in named if isinstance(each, dict)]
+    return [str(each) for each in named if not isinstance(each, dict)], fields[-1] if fields else {}
+
+
+def is_shadow_failure(topic: str, readers: bytes | str | None) -> bool:
+    """Return whether the header `READERS` of a dead letter says that it is from shadow mode."""
+    return bool(_split(_parsed(topic, readers))[1].get("shadow"))
+
+
+def failures_of(version: str, queue_id: str, run: Run) -> Iterator[Failure]:
+    """Yield the dead letters of agents in a run from the dead-letter queue of a version."""
+    for offset, headers in zip(run.offsets, run.headers or (), strict=False):
+        named = {name: (value or b"").decode(errors="replace") for name, value in headers or ()}
+        topic, number, at = (named.get(each, "") for each in (TOPIC, PARTITION, OFFSET))
+        if named.get(AGENT) and number.isdecimal() and at.isdecimal():
+            agents, fields = _split(_parsed(topic, named.get(READERS)))
+            origin = Partition(topic, int(number)), int(at), (*(agents or [named[AGENT]]),)
+            yield Failure(version, queue_id, (run.number, offset), *origin, "shadow" in fields)
+
+
 def readers_of(run: Run, index: int = 0) -> frozenset[str]:
     """Return the agents that a record is for; empty for all agents."""
     named = [] if run.headers is None else _named(run.topic, run.headers[index])
-    return frozenset([str(each) for each in named if not isinstance(each, dict)])
+    return frozenset(_split(named)[0])
+
+
+def recipients(
+    run: Run, index: int, subscribers: Collection[str], lineage: Lineage
+) -> frozenset[str]:
+    """Return those of a topic's agents that a record is for; empty for all, or `NOBODY`."""
+    if run.headers is None:
+        return frozenset()
+    agents, fields = _split(_named(run.topic, run.headers[index]))
+    found = lineage.heirs(fields.get("of"), agents).intersection(subscribers)
+    # Within one version, an agent that no longer exists may have become any other one.
+    return found or (NOBODY if agents and fields.get("of") in lineage.former else found)
 
 
 def is_for_another(app_ids: Collection[str], run: Run, index: int = 0) -> bool:
@@ -112,14 +157,16 @@ def for_some(app_ids: Collection[str], run: Run) -> list[int]:
     return found
 
 
-def addressed(app_id: str, topic: str, headers: Headers) -> Headers:
+def addressed(app_id: str, topic: str, headers: Headers, version: str | None = None) -> Headers:
     """Return the headers of a record that an application sends to itself.
 
-    If the last one names agents, only these get it.
+    If the last one names agents, only these get it. ``version`` is the one that names them so.
     """
-    agents = [each for each in _named(topic, headers) if not isinstance(each, dict)]
+    agents, fields = _split(_named(topic, headers))
+    version = version or fields.get("of")
+    address = {"app": app_id, "of": version} if version else {"app": app_id}
     others = headers[:-1] if headers and headers[-1][0] == READERS else headers
-    return [*others, (READERS, orjson.dumps([topic, *agents, {"app": app_id}]))]
+    return [*others, (READERS, orjson.dumps([topic, *agents, address]))]
 
 
 def take_readers(run: Run) -> frozenset[str]:
@@ -281,7 +328,8 @@ class DeadLetters(EndsWithEpoch):
         self, run: Run, index: int, letter: Suspected, agents: tuple[str, ...], error: ErrorText
     ) -> bool:
         """Send the original bytes with the added headers; return False if that is rejected."""
-        readers = READERS, orjson.dumps([run.topic, *agents]).decode()
+        mode = [{"shadow": True}] if self.context.succession.is_silent else []
+        readers = READERS, orjson.dumps([run.topic, *agents, *mode]).decode()
         who = [(TIMESTAMP, str(run.kafka_timestamps[index])), (AGENT, letter.agent), readers]
         headers = headers_of(run.partition, run.offsets[index], who, error.reason)
         stack = (STACK, utf8(error.stack, slice(-DEAD_LETTER_HEADER_BYTES_MAX, None)))

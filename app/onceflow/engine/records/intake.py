@@ -21,7 +21,13 @@ from onceflow.decisions import epoch_events as ev
 from onceflow.decisions.failures import FailurePolicy
 from onceflow.engine.clients.context import Context
 from onceflow.engine.records import lockstep
-from onceflow.engine.records.dead_letters import DeadLetters, alike, take_readers
+from onceflow.engine.records.dead_letters import (
+    NOBODY,
+    DeadLetters,
+    alike,
+    recipients,
+    take_readers,
+)
 from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded, Inbox
 from onceflow.engine.records.input import HeldBy, Input, Inputs, QueuedRun
 from onceflow.engine.records.isolation import Isolation
@@ -55,9 +61,6 @@ _BOUNDED: Final = (
     *(HeldBy.TABLES, HeldBy.PAUSED, HeldBy.CALLS, HeldBy.SUSPECTS, HeldBy.OTHER_VERSION),
 )
 """Reasons that last: what they hold back may take only a share of what is in flight."""
-
-_NOBODY: Final = frozenset({""})
-"""Stands for the agents of a record that none gets."""
 
 
 def _as_lacking(agent: str) -> bytes:
@@ -316,13 +319,13 @@ class Intake(EndsWithEpoch):
                 is_alone = len(readers) == 1
                 most = self._until_given_up(rest) if is_alone else self._alike(rest)
                 run, rest = split(rest, most)
-                # If agents have been renamed, they must still get the records that they gave up.
-                names = self.context.succession.names
-                named = [names.get(each, each) for each in take_readers(run)]
-                only = frozenset(named).intersection([each.owner for each in readers])
+                if run.headers is not None:
+                    subscribers = [each.owner for each in readers]
+                    only = recipients(run, 0, subscribers, self.context.succession.lineage)
+                    take_readers(run)
             if left_out := self.context.succession.left_out.get(run.partition):
                 owners = only or frozenset([each.owner for each in readers])
-                only = owners - left_out.get(run.offsets[0], set()) or _NOBODY
+                only = owners - left_out.get(run.offsets[0], set()) or NOBODY
             given_up = policy.given_up(run.partition).get(Offset(run.offsets[0]), ())
             batch = Batch(run, self.gate.stamp, len(cursors), only, frozenset(given_up))
             batch.belongs_to = belongs_to
