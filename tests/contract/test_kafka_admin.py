@@ -126,6 +126,22 @@ def test_a_recreated_topic_has_a_new_id_and_neither_records_nor_committed_offset
 
 
 @contract()
+def test_only_a_group_without_members_is_deleted_and_its_offsets_with_it(broker):
+    topic = broker.topic()
+
+    def delete():
+        return failure(result, broker.admin.delete_consumer_groups([broker.group]))
+
+    broker.outsider().commit(offsets=[TopicPartition(topic, 0, 1)], asynchronous=False)
+    member = broker.joined(topic)
+    assert delete() == "NON_EMPTY_GROUP"
+    member.close()
+    wait_until(lambda: delete() is None)
+    assert broker.committed(topic)[0] == OFFSET_INVALID
+    assert delete() == "GROUP_ID_NOT_FOUND"
+
+
+@contract()
 def test_deleting_records_only_advances_the_log_start(broker):
     topic, compacted = broker.topic(), broker.topic(config={"cleanup.policy": "compact"})
     broker.fill(topic, b"a", b"b", b"c")

@@ -126,10 +126,17 @@ def draw_faults(
 
 
 def inject(
-    simulation: Simulation, faults: Sequence[Fault], databases: Sequence[Database] = ()
+    simulation: Simulation,
+    faults: Sequence[Fault],
+    databases: Sequence[Database] = (),
+    workers: Sequence[Worker] = (),
 ) -> None:
-    """Inject faults concurrently. Blocks until all have ended; workers may still be restarting."""
-    injections = [_Injection(simulation, fault, databases) for fault in faults]
+    """Inject faults concurrently. Blocks until all have ended; workers may still be restarting.
+
+    The faults are aimed at the given workers, or by default at all.
+    """
+    targets = workers or simulation.workers
+    injections = [_Injection(simulation, fault, databases, targets) for fault in faults]
     for thread in [simulation.spawn(each.run, "fault") for each in injections]:
         thread.join()
 
@@ -137,8 +144,15 @@ def inject(
 class _Injection:
     """The course of one fault."""
 
-    def __init__(self, simulation: Simulation, fault: Fault, databases: Sequence[Database]) -> None:
+    def __init__(
+        self,
+        simulation: Simulation,
+        fault: Fault,
+        databases: Sequence[Database],
+        workers: Sequence[Worker],
+    ) -> None:
         self._simulation = simulation
+        self._workers = workers
         self._fault = fault
         self._databases = databases
         self._begun = simulation.scheduler.event()
@@ -152,7 +166,7 @@ class _Injection:
             self._begun.wait(POINT_WAIT_S)
             simulation.environment.on_reach.remove(self._on_reach)
         if not self._begun.is_set():
-            self._begin(simulation.workers[fault.worker % len(simulation.workers)])
+            self._begin(self._workers[fault.worker % len(self._workers)])
         simulation.sleep(fault.duration_s)
         simulation.scheduler.trace("repair", fault.kind.value)
         self._repair()
@@ -160,7 +174,7 @@ class _Injection:
     def _on_reach(self, point: str) -> None:
         if point == self._fault.point and not self._begun.is_set():
             scheduler = self._simulation.scheduler
-            for worker in self._simulation.workers:
+            for worker in self._workers:
                 if worker.process is scheduler.current:
                     scheduler.count(f"fault_at.{point}")
                     self._begin(worker)

@@ -38,6 +38,10 @@ class Problem(NamedTuple):
     detail: str
 
 
+class CommandKilled(Exception):  # noqa: N818 - named like the other errors
+    """The process of a command was killed before the command had ended."""
+
+
 class Simulation:
     """A run that depends only on its seed and its scenario.
 
@@ -98,9 +102,9 @@ class Simulation:
                 stack.callback(gc.enable)
             return self.scheduler.run(main)
 
-    def add_worker(self, make_app: Callable[[], Any]) -> Worker:
+    def add_worker(self, make_app: Callable[[], Any], prefix: str = "worker") -> Worker:
         """Add a machine that is not started yet. Each of its processes calls `make_app`."""
-        name = f"worker-{len(self.workers)}"
+        name = f"{prefix}-{len(self.workers)}"
         worker = Worker(self.scheduler, name, self.directory / name, make_app)
         worker.on_exit.append(partial(self._check_exit, worker))
         self.workers.append(worker)
@@ -126,10 +130,17 @@ class Simulation:
         return process.spawn(target, name)
 
     def run_command(self, command: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run a coroutine function in a process of its own, as a command would. Blocks."""
+        """Run a coroutine function in a process of its own, as a command would. Blocks.
+
+        Raises:
+            CommandKilled: A fault has killed that process.
+        """
         self._commands += 1
         process = self.scheduler.process(f"command-{self._commands}")
         process.on_error = lambda _: None  # raised below
+
+        ended = self.scheduler.event()
+        process.on_exit.append(ended.set)
 
         def main() -> T:
             with closing(VirtualLoop(process)) as loop:
@@ -137,8 +148,11 @@ class Simulation:
                 return loop.run_until_complete(command())
 
         thread = process.spawn(main, "event-loop")
-        thread.join()
+        thread.result.add_done_callback(lambda _: ended.set())
+        ended.wait()
         process.kill()
+        if not thread.result.done():
+            raise CommandKilled(process.name)
         return thread.result.result()
 
     def _shut_down(self) -> None:

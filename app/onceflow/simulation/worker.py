@@ -114,6 +114,13 @@ class Worker:
             self._is_terminated = True
             self.process.on_terminate()
 
+    def shut_down(self) -> None:
+        """Send SIGTERM, and keep the worker down until `start` is called."""
+        self.restart_s = None
+        if self._restart is not None:
+            self._restart.cancel()
+        self.stop()
+
     def pause(self) -> None:
         """Send SIGSTOP. The worker becomes a zombie if its session expires meanwhile."""
         if self.process is not None:

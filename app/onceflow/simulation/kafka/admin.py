@@ -183,6 +183,10 @@ class AdminClient:
         broker = self._broker
         return self._request("DescribeGroups", group_ids, lambda g: _group(broker, g), options)
 
+    def delete_consumer_groups(self, group_ids: Iterable[str], **options: Any) -> Futures[str]:
+        """Delete groups that have no members."""
+        return self._request("DeleteGroups", group_ids, self._broker.delete_group, options)
+
     def _log_versions(self, versions: Iterable[tuple[str, int, int]]) -> None:
         for name, key, version in versions:
             text = f"  ApiKey {name} ({key}) Versions 0..{version}"

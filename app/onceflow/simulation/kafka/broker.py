@@ -138,6 +138,16 @@ class Broker:
         created = self.groups[group_id] = protocol(group_id, self.network, self.partition_count)
         return created
 
+    def delete_group(self, group_id: str) -> None:
+        """Delete a group and its committed offsets (DeleteGroups)."""
+        group = self.groups.get(group_id)
+        if group is not None and group.members:
+            raise BrokerError(KafkaError.NON_EMPTY_GROUP)
+        if group is None and not self.offsets[group_id].decided():
+            raise BrokerError(KafkaError.GROUP_ID_NOT_FOUND)
+        self.groups.pop(group_id, None)
+        self.offsets[group_id].forget_all()
+
     def commit_offsets(self, metadata: GroupMetadata, offsets: Offsets) -> None:
         """Commit offsets outside a transaction (OffsetCommit)."""
         group = self.groups.get(metadata.group_id)

@@ -123,6 +123,11 @@ class Cluster:
         """Return the current epoch of a transactional id; it grows whenever the id is fenced."""
         return self._broker.transactions.producer_epoch(transactional_id)
 
+    def delete_records(self, partition: Partition, offset: int) -> None:
+        """Delete the records below an offset, as retention eventually would."""
+        if self._broker.log(partition).delete_before(offset):
+            self._scheduler.count("kafka.retention")
+
     def clean_logs(self) -> None:
         """Apply retention and compaction now, as each topic's settings ask for."""
         now_ms = self._broker.now_ms

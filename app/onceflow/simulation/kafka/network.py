@@ -52,6 +52,7 @@ class Network:
         lateness_s: delays to draw from for ``Fate.REQUEST_LATE``.
         loss: probability that a request or its response is lost.
         broker_started_s: when the broker last started; None while it is stopped.
+        on_request: called with the sender and the name of each request that is under way.
     """
 
     def __init__(self, scheduler: Scheduler) -> None:
@@ -62,6 +63,7 @@ class Network:
         self.scheduler = scheduler
         self.random = scheduler.random("kafka.network")
         self.connections: dict[Connection, None] = {}
+        self.on_request: list[Callable[[Process, str], None]] = []
         self._isolated: list[Process] = []
         self._fates: dict[tuple[Process, str], list[Fate]] = {}
         self._lasting_fates: dict[tuple[Process, str], Fate | None] = {}
@@ -258,6 +260,8 @@ class Connection:
         fate = self._network.draw_fate(self.process, request.name)
         reply = Reply(self, request, self._socket, fate)
         self._scheduler.call_later(arrival_s - now, self._arrive, reply)
+        for listener in self._network.on_request:
+            listener(self.process, request.name)
 
     def _arrive(self, reply: Reply[Any]) -> None:
         if reply.socket != self._socket:

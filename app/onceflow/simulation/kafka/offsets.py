@@ -94,6 +94,11 @@ class GroupOffsets:
             for partition in [each for each in writes if each.topic == topic]:
                 del writes[partition]
 
+    def forget_all(self) -> None:
+        """Delete the offsets of a deleted group."""
+        for writes in (self._visible, self._decided, *self._pending.values()):
+            writes.clear()
+
     def _writes(self, offsets: Mapping[Partition, Committed]) -> dict[Partition, _Write]:
         # confluent_kafka sends the metadata with a terminating zero byte.
         if any(len(each.metadata.encode()) + 1 > METADATA_BYTES_MAX for each in offsets.values()):
