@@ -53,20 +53,22 @@ async def test_a_denied_request_is_sent_again(
     app, tmp_path, monkeypatch, client, request_name, topic
 ):
     allowed, asked, failures = getattr(client, request_name), [], []
+    is_running = False
 
     def denied_once(self, *arguments):
         partitions = self.high_watermarks if client is MemoryReader else arguments[0]
-        if any(topic in each.topic for each in partitions):
+        if is_running and any(topic in each.topic for each in partitions):
             asked.append(topic)
             if len(asked) == 1:
                 raise DENIED
         return allowed(self, *arguments)
 
+    monkeypatch.setattr(client, request_name, denied_once)
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         await driver.feed("words", "a", key="a")
         await driver.settle()
         monkeypatch.setattr(runtime_of(app), "leave", lambda error, _: failures.append(error))
-        monkeypatch.setattr(client, request_name, denied_once)
+        is_running = True
         while len(asked) < 2 and not failures:  # noqa: ASYNC110
             await asyncio.sleep(0.005)
         assert not failures
