@@ -250,9 +250,9 @@ class Settings(BaseModel):
     "new=old,new=old"."""
 
     silent_calls: SilentCalls = SilentCalls.REFUSE
-    """Whether a version whose agents call external services may run in shadow mode, where it
-    repeats these calls for all of its input. With "refuse" the worker does not start; with "allow"
-    it does."""
+    """Whether agents may call external services in shadow mode or with --into, where they would
+    repeat the calls of another version. With "refuse" such a call is blocked, and the worker exits
+    with code 2; with "allow" it is made."""
 
     group_protocol: GroupProtocol = GroupProtocol.CLASSIC
     """Consumer group protocol: "classic", or "consumer" (KIP-848), which needs Kafka 4.3 or

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import select
+import socket
 import time
 import uuid
 from contextlib import closing
@@ -161,6 +163,60 @@ def test_a_changed_program_differs_where_it_is_changed(shop):
 
 
 @pytest.mark.long
+CALLING = """
+    import socket
+
+    @app.task
+    async def pay_out():
+        open("task-ran", "w").close()
+
+    @app.agent(orders)
+    async def notify(stream):
+        async for _ in stream:
+            try:
+                socket.create_connection(("127.0.0.1", {port}), 0.1).close()
+            except Exception:
+                pass
+            return
+"""
+
+WAITING = """
+    import asyncio
+
+    loaded = asyncio.Event()
+
+    @app.task
+    async def load_rates():
+        loaded.set()
+
+    @app.agent(orders)
+    async def convert(stream):
+        {before}
+        async for _ in stream:
+            await loaded.wait()
+"""
+
+
+def test_an_external_call_stops_a_replay_and_tasks_do_not_run(shop, tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as service:
+        source = SOURCE + CALLING.format(port=service.getsockname()[1])
+        calling = Shop(tmp_path, shop.program.bootstrap, shop.app_id, source)
+        message = " ".join(calling.run("audit", "--last", "1h", code=2).split())
+        assert "notify tried to connect to 127.0.0.1" in message
+        assert "--with-calls" in message
+        assert not select.select([service], [], [], 0)[0]
+        calling.run("replay", "--last", "1h", "--with-calls")
+        assert select.select([service], [], [], 0)[0]
+    assert not (tmp_path / "task-ran").exists()
+
+
+@pytest.mark.parametrize("before", ["pass", "await loaded.wait()"])
+def test_an_agent_that_waits_for_a_task_ends_a_replay(shop, tmp_path, before):
+    source = SOURCE.replace('"1h"', '"1h", record_bound_s=1') + WAITING.format(before=before)
+    waiting = Shop(tmp_path, shop.program.bootstrap, shop.app_id, source)
+    assert "audit: load_rates" in " ".join(waiting.run("replay", "--last", "1h", code=2).split())
+
+
 def test_the_history_ends_where_kafka_did_not_retain_it(tmp_path, kafka, unique):
     shop = Shop(tmp_path, kafka.bootstrap, unique("cut"))
     changelog, lag = f"{shop.app_id}-total-changelog", "min.compaction.lag.ms"

@@ -68,7 +68,8 @@ CallsOption = Annotated[
     bool,
     typer.Option(
         "--with-calls",
-        help="Run even if agents may call external services. These calls are made again.",
+        help="Let agents call external services again. Without this option, such a call is "
+        "blocked and the command exits with code 2.",
     ),
 ]
 
@@ -128,8 +129,8 @@ def replay(
 
     Point-in-time replay needs state history (the setting keep_past). Your code
     runs in this process, so you can use a debugger. Nothing is written to Kafka
-    or to sinks, but any external calls in your code are made again. Exit code 1
-    means that records failed, or that --against found differences. See
+    or to sinks, external calls are blocked, and tasks and timers do not run. Exit
+    code 1 means that records failed, or that --against found differences. See
     app/docs/replay.md.
 
     Example: onceflow replay shop:app --at 2026-12-22T14:02:00Z --for 5m --key ann

@@ -107,6 +107,19 @@ class LogEvent(StrEnum):
     (active), ``follows`` (shadow mode), ``finishes`` (draining), ``ready`` (about to become active)
     or ``rests`` (inactive). ``other`` is the id of the other version."""
 
+    CALLS_NOT_BLOCKED = "calls_not_blocked"
+    """warning: This worker runs in shadow mode or with ``--into``, and has imported the database
+    drivers in ``libraries``. They are written in C, so onceflow cannot block their queries.
+
+    Action: Make agents skip these queries while ``app.is_silent`` is true."""
+
+    CUTOVER_CANCELLED = "cutover_cancelled"
+    """warning: A cutover or rollback was cancelled, and the version that was active before is
+    active again. ``waiting_for`` lists what this worker had not finished. If it is empty, the cause
+    was another worker, or the command refused or was interrupted.
+
+    Action: Read the output of the command, and this event in the logs of the other workers."""
+
     PAST_NOT_KEPT = "past_not_kept"
     """warning: ``keep_past`` is set, but the state history cannot be recorded. Processing
     continues, but ``onceflow replay`` cannot go back to this period.

@@ -21,12 +21,12 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self, cast
 
 from onceflow.decisions.moments import Start, Step, start_at, unrecorded, way
-from onceflow.engine.records.agent_inspection import calling_agents
+from onceflow.engine.records.call_guard import opaque_drivers
 from onceflow.engine.records.schema_codec import json_for_schemas
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.engine.runtime.topology import TopicRole, topology_of
 from onceflow.engine.tables.shapes import forms_of_key, plain
-from onceflow.errors import ConfigError
+from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import Partition, TaskId
 from onceflow.kafka.admin import Admin
 from onceflow.kafka.changelog import read_to_end
@@ -36,12 +36,15 @@ from onceflow.operate.dead_letters import letters_of
 from onceflow.operate.past import Past
 from onceflow.operate.past_log import PastLog, Recorded, part_of
 from onceflow.operate.trial import Failed, Sent, result_of
+from onceflow.settings import SilentCalls
 from onceflow.testing import TopologyDriver
 from onceflow.texts import moment
 
 _SETTLE_S: Final = 86_400.0
 """Somebody may stand in a debugger for as long."""
 
+_STALL_LOOK_S: Final = 0.25
+"""The interval of the check for stalled agents."""
 
 _CLOCKS_MS: Final = 60_000
 """By so much may the clocks of machines differ."""
@@ -87,6 +90,37 @@ class _PastDriver(TopologyDriver):
     def __init__(self, app: Any, directory: Path, log: PastLog) -> None:
         super().__init__(app, directory, settle_s=_SETTLE_S)
         self._log = self._past = log
+        self._error: ConfigError | None = None
+
+    def end_with(self, error: ConfigError) -> None:
+        """Make the present call and all later ones raise an error; nothing more is committed."""
+        self._error = self._error or error
+        self._left(error, error.exit_code)
+
+    def _check(self) -> None:
+        if self._error is not None:
+            raise self._error
+        super()._check()
+
+    async def watch_for_stall(self, bound_s: float) -> None:
+        """End the replay if agents wait for longer than a worker would allow, and tasks are off.
+
+        It counts its checks, because time also passes while a debugger has stopped the process.
+        """
+        runtime, checks, before = self._runtime, 0, self._places()
+        while checks * _STALL_LOOK_S < bound_s or not runtime.background.skipped:
+            await asyncio.sleep(_STALL_LOOK_S)
+            places, is_collecting = self._places(), any(c.collected for c in runtime.gate.cursors)
+            checks, before = (checks + 1 if places == before and not is_collecting else 0), places
+        self.end_with(
+            ConfigError(
+                f"The replay made no progress for {bound_s:g} s. An agent may be waiting for one "
+                "of these tasks, which do not run in a replay or an audit: "
+                f"{', '.join(runtime.background.skipped)}. Nothing was changed. Move the "
+                "initialization that agents need into the agent, before its loop, or into "
+                "on_start() of a service. See app/docs/replay.md."
+            )
+        )
 
     async def process(self, runs: Sequence[Run]) -> None:
         """Process records as a part of the open epoch."""
@@ -110,12 +144,6 @@ class Replay:
 
     def __init__(self, app: Any, directory: Path, past: Past, wish: Wish) -> None:
         past.check(wish.from_ms)
-        if (calling := calling_agents(app)) and not wish.with_calls:
-            raise ConfigError(
-                f"These agents may call external services: {calling}. A replay would repeat the "
-                "calls. Nothing was done. If that is harmless, add --with-calls. See "
-                "app/docs/replay.md."
-            )
         runtime = runtime_of(app)
         self._app, self._wish, self._past = app, wish, past
         self._forms = frozenset[bytes]() if wish.key is None else {*forms_of_key(wish.key)}
@@ -155,9 +183,13 @@ class Replay:
         runtime = runtime_of(self._app)
         remade = self._remade() if self._wish.is_whole else frozenset[str]()
         await self._make_topics(remade)
+        calls_s = [each.ahead.bound_s for each in self._app.agents.values() if each.ahead]
+        stall_s = max([runtime.settings.record_bound_s, *calls_s])
+        calls = SilentCalls.ALLOW if self._wish.with_calls else SilentCalls.REFUSE
         runtime.settings = runtime.settings.model_copy(
-            update={"retries_max": 0, "record_bound_s": _SETTLE_S}
+            update={"retries_max": 0, "record_bound_s": _SETTLE_S, "silent_calls": calls}
         )
+        runtime.call_guard.is_replay, runtime.call_guard.stop = True, self._driver.end_with
         runtime.succession.left_out = await asyncio.to_thread(self._given_up)
         runtime.tasks.clocks.recorded = self._reached_ms
         self.log.ahead_ms = self._wish.from_ms
@@ -165,7 +197,13 @@ class Replay:
         self._recorded = await asyncio.to_thread(Recorded, self._config, recorded)
         self._life.callback(self._recorded.close)
         self._life.enter_context(json_for_schemas())
-        await self._life.enter_async_context(self._driver)
+        self._life.enter_context(runtime.background.disabled())
+        self._life.callback(asyncio.ensure_future(self._driver.watch_for_stall(stall_s)).cancel)
+        try:
+            await self._life.enter_async_context(self._driver)
+        except OnceflowError:
+            await self._life.aclose()
+            raise
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -233,6 +271,16 @@ class Replay:
     def caveats(self) -> Iterator[str]:
         """Yield the ways in which the replay may differ from what the workers did."""
         notes, wish = self._past.notes, self._wish
+        if skipped := runtime_of(self._app).background.skipped:
+            yield (
+                f"These tasks, timers and crontabs do not run: {', '.join(skipped)}. Results that "
+                "depend on them may differ from the original ones."
+            )
+        if not wish.with_calls and (drivers := opaque_drivers()):
+            yield (
+                f"Queries through {', '.join(drivers)} cannot be blocked. If agents use a "
+                "connection that is already open, their queries are made again."
+            )
         if compacted := self.compacted_inputs():
             yield (
                 f"The replay lacks any records that compaction has removed from "

@@ -535,10 +535,12 @@ class App(faust.App):
     def is_silent(self) -> bool:
         """Whether this application's output is suppressed or redirected.
 
-        The value is true in the shadow mode of a blue/green upgrade, and in a copy that was started
-        with `--into`. Check it before external side effects, which onceflow cannot suppress.
+        The value is true while a version is not active in a blue/green upgrade, in a copy that was
+        started with `--into`, and in `onceflow replay` and `onceflow audit`. Check it before
+        external calls that must not be repeated.
         """
-        return is_elsewhere() or context_of(self).succession.is_silent
+        runtime = runtime_of(self)
+        return is_elsewhere() or runtime.succession.is_silent or runtime.call_guard.is_replay
 
     def windowed_aggregate(self, name: str, windows: Any, **options: Any) -> WindowedAggregate:
         """Declare a columnar windowed aggregation for agents that process batches.

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+from bisect import bisect_left
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from contextvars import Context as Variables
@@ -21,12 +22,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from onceflow.decisions.ahead import CallTurns, Room, Turn
 from onceflow.decisions.failures import EndNow, FailureKind
+from onceflow.decisions.succession import Stage
 from onceflow.engine.records.dead_letters import is_for_another, recipients
 from onceflow.engine.records.event import AheadEvent, RecordEvent, RecordRef, current_event_ref
 from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
 from onceflow.engine.records.input import Input, Inputs
 from onceflow.engine.records.reader import Batch, Blamed, Suspected
 from onceflow.engine.records.returned import Called, CallsAhead, Returned, memory_of
+from onceflow.engine.records.run_parts import part_of
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError
 from onceflow.ids import Partition, Stamp
@@ -344,6 +347,9 @@ class Calls(EndsWithEpoch):
         self._cursors = cursors
         self._tasks: set[asyncio.Task[None]] = set()
         self._moved: dict[Input, None] = {}
+        self._deferred: dict[Partition, int] = {}
+        """The offsets from which queued records have no calls yet, because they may belong to the
+        other version of a blue/green upgrade."""
 
     @cached_property
     def room(self) -> Room:
@@ -358,9 +364,48 @@ class Calls(EndsWithEpoch):
 
     def arrived(self, run: Run) -> None:
         """Begin the calls for the records of a run; it comes after those that arrived before."""
-        if run.topic in self.by_topic and not self.context.is_stopping:
-            for each in self.by_topic[run.topic]:
-                each.arrived(run)
+        if run.topic not in self.by_topic:
+            return
+        if (deferred := self._deferred.get(run.partition)) is None:
+            self._call_readable(run)
+        else:
+            self._deferred[run.partition] = min(deferred, run.offsets[0])
+
+    def _call_readable(self, run: Run) -> bool:
+        """Begin the calls of the records that this version may process; return if those are all."""
+        count = self.context.succession.readable(run)
+        if count < len(run):
+            self._deferred[run.partition] = run.offsets[count]
+        if count and not self.context.is_stopping:
+            for each in self._receiving(run.topic):
+                each.arrived(run if count == len(run) else part_of(run, 0, count))
+        return count == len(run)
+
+    def _call_deferred(self, partition: Partition) -> None:
+        offset = self._deferred.pop(partition)
+        for queued in self.inputs[partition].queue:
+            run, first = queued.run, bisect_left(queued.run.offsets, offset)
+            if queued.lacking:  # It arrives when it lacks nothing, as do those behind it.
+                return
+            rest = part_of(run, first, len(run)) if 0 < first < len(run) else run
+            if first < len(run) and not self._call_readable(rest):
+                return
+
+    def _receiving(self, topic: str) -> list[AgentCalls]:
+        """Return the calls of the agents that get a topic's records in the present role."""
+        succession, calls = self.context.succession, self.by_topic.get(topic, [])
+        if not succession.is_silent:
+            return calls
+        return [each for each in calls if each.name not in succession.plan.idle_agents]
+
+    def apply_role(self) -> None:
+        """Drop the calls of a version that has become inactive: the other one makes them."""
+        if self.context.succession.role.stage is Stage.RESTS:
+            partitions = frozenset([each for each in self.inputs if each.topic in self.by_topic])
+            self.leave(partitions)
+            for partition in partitions:
+                self.inputs[partition].calls.clear()
+                self._deferred[partition] = 0
 
     def is_for_others(self, agent: str, run: Run, index: int) -> bool:
         """Return whether a record is a dead letter that goes back to other agents."""
@@ -375,7 +420,11 @@ class Calls(EndsWithEpoch):
     def going(self, run: Run) -> int:
         """Return how many records of a run, from the first one on, need not wait for a call."""
         going = len(run)
-        for each in self.by_topic.get(run.topic, ()):
+        if run.partition in self._deferred:
+            if not self.context.succession.readable(run):
+                return going  # It waits for the other version, not for a call.
+            self._call_deferred(run.partition)
+        for each in self._receiving(run.topic):
             ended = each.turns.going(run.partition, run.offsets)
             if not ended and each.turns.lacking and not self._has_unread(each.name, run.partition):
                 each.turns.urge(run.partition, run.offsets[0])
@@ -455,3 +504,5 @@ class Calls(EndsWithEpoch):
         """Cancel the calls of partitions that this worker lost."""
         for each in self.agents.values():
             each.leave(partitions)
+        for partition in partitions:
+            self._deferred.pop(partition, None)

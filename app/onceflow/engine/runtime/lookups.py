@@ -11,6 +11,7 @@ from onceflow.decisions.queries import Read
 from onceflow.decisions.sliding import SlidingWindows, values_between
 from onceflow.engine.event_time.sliding_table import merged
 from onceflow.engine.event_time.windowed_table import WindowedCodec, seconds_of
+from onceflow.engine.records.call_guard import unguarded
 from onceflow.engine.records.key_identity import Variety, pack_key
 from onceflow.engine.stores.lookups import Found, FoundRow, Wanted
 from onceflow.engine.stores.table_codec import PlainCodec
@@ -48,9 +49,10 @@ async def look_up(
     )
     try:
         async with asyncio.timeout(wanted.wait_s + STATE_ANSWER_S):
-            document = await answer(question)
-            if not document.get("rows") and document.get("partition") is None:
-                document = await _of_equal_key(answer, source, wanted.key, question) or document
+            with unguarded():  # The query may go to another worker.
+                document = await answer(question)
+                if not document.get("rows") and document.get("partition") is None:
+                    document = await _of_equal_key(answer, source, wanted.key, question) or document
     except TimeoutError:
         raise Unanswered(503, "Kafka or the worker that owns the key did not respond.") from None
     rows, as_of = document.get("rows"), document["as_of"]

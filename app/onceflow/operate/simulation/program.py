@@ -8,9 +8,9 @@ lost in a crash, each process has its own copies of the application's modules. T
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from importlib import import_module
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -18,12 +18,11 @@ from onceflow.engine.adapter.worker import find_app
 from onceflow.errors import SerializationError
 from onceflow.operate.simulation.origins import UserCode
 from onceflow.operate.target import runtime_in
+from onceflow.patching import Patch, patching_spec
 from onceflow.simulation.scheduler import Process, Scheduler
 from onceflow.simulation.sinks import Database
 from onceflow.sinks.outbox import OutboxSink
 from onceflow.sinks.participant import EncodedRows, Participant
-
-Patch = Callable[[ModuleType], None]
 
 
 class _Namespace(NamedTuple):
@@ -56,9 +55,7 @@ class ProcessModules:
         self, name: str, path: Sequence[str] | None = None, _: ModuleType | None = None, /
     ) -> ModuleSpec | None:
         """Note a module of the application, or arrange for a library to be patched."""
-        spec = PathFinder.find_spec(name, path)
-        if spec is not None and spec.origin is not None and name in self._patches:
-            spec.loader = _PatchingLoader(name, spec.origin, self._patches[name])
+        if name in self._patches and (spec := patching_spec(name, path, self._patches[name])):
             return spec
         self._names[name] = None
         return None
@@ -94,16 +91,6 @@ class ProcessModules:
         if file := attributes.get("__file__"):
             return file.endswith(".py") and self._code.has_file(file)
         return any(self._code.has_file(f"{each}/") for each in attributes.get("__path__", ()))
-
-
-class _PatchingLoader(SourceFileLoader):
-    def __init__(self, name: str, path: str, patch: Patch) -> None:
-        super().__init__(name, path)
-        self._patch = patch
-
-    def exec_module(self, module: ModuleType) -> None:
-        super().exec_module(module)
-        self._patch(module)
 
 
 class _AnyValueDatabase(Database):

@@ -1,0 +1,99 @@
+"""Changes the functions of libraries, whether they are imported already or only later."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
+from typing import Any, NamedTuple
+
+Patch = Callable[[ModuleType], None]
+Decorator = Callable[[Any], Any]
+
+
+def patching_spec(name: str, path: Sequence[str] | None, patch: Patch) -> ModuleSpec | None:
+    """Return the spec that imports a module and then patches it; None without a source file."""
+    spec = PathFinder.find_spec(name, path)
+    if spec is None or not isinstance(spec.loader, SourceFileLoader):
+        return None
+    spec.loader = _PatchingLoader(name, spec.loader.path, patch)
+    return spec
+
+
+class _PatchingLoader(SourceFileLoader):
+    def __init__(self, name: str, path: str, patch: Patch) -> None:
+        super().__init__(name, path)
+        self._patch = patch
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        self._patch(module)
+
+
+class _Replacement(NamedTuple):
+    """A replaced attribute. ``original`` is None if the owner had only inherited it."""
+
+    owner: object
+    name: str
+    original: object
+    wrapper: object
+
+
+class Wrappers:
+    """Decorates functions and methods of other modules, until `remove` is called.
+
+    It imports nothing, and skips a function that the installed release of its library lacks.
+
+    Args:
+        decorators: by target, which is written as ``module:function`` or ``module:Class.method``.
+    """
+
+    def __init__(self, decorators: Mapping[str, Decorator]) -> None:
+        self._modules = defaultdict[str, dict[str, Decorator]](dict)
+        for target, decorator in decorators.items():
+            module, _, path = target.partition(":")
+            self._modules[module][path] = decorator
+        self._replacements: list[_Replacement] = []
+
+    def install(self) -> None:
+        """Decorate the targets, unless that is done already."""
+        if self not in sys.meta_path:
+            sys.meta_path.insert(0, self)
+            for name in sorted(self._modules.keys() & sys.modules.keys()):
+                self._patch(sys.modules[name])
+
+    def remove(self) -> None:
+        """Restore the targets, except those that another library has decorated in the meantime."""
+        if self in sys.meta_path:
+            sys.meta_path.remove(self)
+        while self._replacements:
+            owner, name, original, wrapper = self._replacements.pop()
+            if vars(owner).get(name) is not wrapper:
+                continue
+            if original is None:
+                delattr(owner, name)
+            else:
+                setattr(owner, name, original)
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, _: ModuleType | None = None, /
+    ) -> ModuleSpec | None:
+        """Arrange for a module with targets to be patched when it is imported."""
+        return patching_spec(name, path, self._patch) if name in self._modules else None
+
+    def _patch(self, module: ModuleType) -> None:
+        for path, decorate in self._modules[module.__name__].items():
+            class_name, _, name = path.rpartition(".")
+            owner = vars(module).get(class_name) if class_name else module
+            function: Any = inspect.getattr_static(owner, name, None)
+            if function is None:
+                continue
+            is_class_method = type(function) is classmethod
+            wrapper = (
+                classmethod(decorate(function.__func__)) if is_class_method else decorate(function)
+            )
+            self._replacements.append(_Replacement(owner, name, vars(owner).get(name), wrapper))
+            setattr(owner, name, wrapper)
