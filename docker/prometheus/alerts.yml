@@ -126,6 +126,23 @@ groups:
           summary: "{{ $labels.app }}: all workers are down; nothing is being processed"
           runbook_url: app/docs/alerts.md#onceflownoworkerleft
 
+      # The versions of an application have different ids, but share the label lineage. A worker of
+      # a release without the role metric counts as active. A cutover takes seconds, and is
+      # cancelled after 45 s at the latest.
+      - alert: OnceflowNoActiveVersion
+        expr: >-
+          count by (lineage) (
+            onceflow_upgrade_role unless on (lineage) onceflow_upgrade_role{role="active"}
+            unless on (other) label_replace(
+              onceflow_build_info unless on (job, instance) (
+                onceflow_upgrade_role unless onceflow_upgrade_role{role="active"}),
+              "other", "$1", "app", "(.*)"))
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.lineage }}: no version is active; no output is being emitted"
+          runbook_url: app/docs/alerts.md#onceflownoactiveversion
+
       # A supervisor restarts workers automatically. More than three starts in 15 minutes indicate a
       # problem that restarting does not fix.
       - alert: OnceflowWorkerRestarts

@@ -266,6 +266,67 @@ tests:
       - eval_time: 10m
         alertname: OnceflowNoWorkerLeft
         exp_alerts: []
+  - name: "OnceflowNoActiveVersion fires: the active workers are gone, and a standby is left"
+    interval: 1m
+    input_series:
+      - series: 'onceflow_build_info{job="w", instance="a:1", app="shop"}'
+        values: "1x3 stale"
+      - series: 'onceflow_upgrade_role{job="w", instance="a:1", role="active", lineage="shop", other=""}'
+        values: "1x3 stale"
+      - series: 'onceflow_build_info{job="w", instance="b:1", app="shop-v2"}'
+        values: "1x20"
+      - series: 'onceflow_upgrade_role{job="w", instance="b:1", role="standby", lineage="shop", other="shop"}'
+        values: "1x20"
+      - series: 'onceflow_build_info{job="w", instance="c:1", app="bank"}'
+        values: "1x20"
+      - series: 'onceflow_upgrade_role{job="w", instance="c:1", role="active", lineage="bank", other=""}'
+        values: "1x20"
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: OnceflowNoActiveVersion
+        exp_alerts:
+          - exp_labels: {severity: "critical", lineage: "shop"}
+            exp_annotations:
+              summary: "shop: no version is active; no output is being emitted"
+              runbook_url: "app/docs/alerts.md#onceflownoactiveversion"
+  - name: "OnceflowNoActiveVersion is silent: a cutover to a third version, an earlier release that is active, and no upgrade"
+    interval: 1m
+    input_series:
+      - series: 'onceflow_build_info{job="w", instance="a:1", app="shop"}'
+        values: "1x20"
+      - series: 'onceflow_upgrade_role{job="w", instance="a:1", role="inactive", lineage="shop", other="shop-v2"}'
+        values: "1x20"
+      - series: 'onceflow_build_info{job="w", instance="b:1", app="shop-v2"}'
+        values: "1x20"
+      - series: 'onceflow_upgrade_role{job="w", instance="b:1", role="active", lineage="shop", other="shop"}'
+        values: "1x3 stale"
+      - series: 'onceflow_upgrade_role{job="w", instance="b:1", role="draining", lineage="shop", other="shop-v3"}'
+        values: "_x4 1 stale"
+      - series: 'onceflow_upgrade_role{job="w", instance="b:1", role="inactive", lineage="shop", other="shop-v3"}'
+        values: "_x5 1x15"
+      - series: 'onceflow_build_info{job="w", instance="c:1", app="shop-v3"}'
+        values: "1x20"
+      - series: 'onceflow_upgrade_role{job="w", instance="c:1", role="standby", lineage="shop", other="shop-v2"}'
+        values: "1x4 stale"
+      - series: 'onceflow_upgrade_role{job="w", instance="c:1", role="active", lineage="shop", other="shop-v2"}'
+        values: "_x5 1x15"
+      - series: 'onceflow_build_info{job="w", instance="d:1", app="bank"}'
+        values: "1x20"
+      - series: 'onceflow_build_info{job="w", instance="e:1", app="bank-v2"}'
+        values: "1x20"
+      - series: 'onceflow_upgrade_role{job="w", instance="e:1", role="standby", lineage="bank", other="bank"}'
+        values: "1x20"
+      - series: 'onceflow_build_info{job="w", instance="f:1", app="taxi"}'
+        values: "1x3 stale"
+      - series: 'onceflow_upgrade_role{job="w", instance="f:1", role="active", lineage="taxi", other=""}'
+        values: "1x3 stale"
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: OnceflowNoActiveVersion
+        exp_alerts: []
+      - eval_time: 10m
+        alertname: OnceflowNoActiveVersion
+        exp_alerts: []
   - name: "OnceflowWorkerRestarts fires: a start every two minutes"
     interval: 1m
     input_series:

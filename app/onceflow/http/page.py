@@ -79,6 +79,14 @@ WORDS: Final = {
 }
 
 
+_OF_ROLES: Final[dict[str | None, str]] = {
+    "standby": "Standby: this version prepares its state, and emits no output",
+    "ready": "Ready: this version is about to become active",
+    "draining": "Draining: this version finishes its records for the cutover",
+    "inactive": "Inactive: this version emits no output, and is kept for a rollback",
+}
+"""The headline of a worker without problems, if its version is not the active one."""
+
 _NO_COMMIT_S = 60.0
 """Time without a commit while records wait, after which the page reports a problem."""
 
@@ -115,7 +123,7 @@ class PageVerdict:
 def verdict_of(document: WorkerDocument | MemberDocument) -> PageVerdict:
     if isinstance(document, WorkerDocument):
         problems = sorted(_of_worker(document), key=lambda each: each.level is not Level.BAD)
-        good = "Running: everything is committed exactly once"
+        good = _OF_ROLES.get(document.role, "Running: everything is committed exactly once")
     else:
         problems = sorted(_of_member(document), key=lambda each: each.level is not Level.BAD)
         good = "Running: this node is up to date"

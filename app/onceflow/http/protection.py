@@ -31,7 +31,7 @@ from onceflow_consensus.texts import EncodingError, text_of
 ROWS_PATH = "/state/"
 """How the paths of questions about rows begin."""
 
-OPEN_PATHS = frozenset({"/health/live", "/health/ready"})
+OPEN_PATHS = frozenset({"/health/live", "/health/ready", "/health/active"})
 """Paths that are answered without a token."""
 
 CHALLENGE = 'Basic realm="onceflow", charset="UTF-8", Bearer realm="onceflow"'

@@ -50,7 +50,7 @@ from onceflow.http.row_connection import (
 )
 from onceflow.observe.board import WorkerDocument
 from onceflow.observe.events import LogEvent
-from onceflow.observe.health import HealthVerdict
+from onceflow.observe.health import Health, HealthVerdict
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.member import MemberDocument
 from onceflow.observe.metrics import EXPOSITION_CONTENT_TYPE
@@ -237,6 +237,8 @@ class HttpServer:
         app.router.add_get("/metrics", self._get_metrics)
         app.router.add_get("/health/live", self._get_live)
         app.router.add_get("/health/ready", self._get_ready)
+        if isinstance(self._served.health, Health):
+            app.router.add_get("/health/active", self._get_active)
         app.router.add_get(ROWS_PATH + "{table}", self._get_rows)
         app.router.add_get(ROWS_PATH + "{table}/{key:(?s:.*)}", self._get_rows)
         return web.AppRunner(
@@ -345,6 +347,9 @@ class HttpServer:
 
     async def _get_ready(self, _: web.Request) -> web.Response:
         return _answer(self._served.health.ready())
+
+    async def _get_active(self, _: web.Request) -> web.Response:
+        return _answer(cast("Health", self._served.health).active())
 
 
 _NO_ROWS = (

@@ -399,6 +399,8 @@ class WorkerDocument:
     """Everything that a worker shows.
 
     Attributes:
+        role: of this version in a blue/green upgrade; "active" without one, None until it is known.
+        other_version: the id of the other version of the upgrade; "" if there is none.
         facts_age_s: how old the rows are, None before there were any. Above 5 s the event loop is
             stuck.
         commit_for_s: how long Kafka, or a sink, has been asked to commit; 0 between commits.
@@ -438,6 +440,8 @@ class WorkerDocument:
     failing_agents: Rows[FailingAgentRow]
     group: GroupRow | None
     crew: CrewRow | None
+    role: str | None = None
+    other_version: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -549,6 +553,8 @@ class WorkerBoard:
             failing_agents=first_of(failing),
             group=facts.group,
             crew=facts.crew,
+            role=cast("str | None", shown["role"]),
+            other_version=str(shown["other_version"]),
         )
 
     def _restore_rows(self) -> Rows[RestoreRow]:

@@ -108,6 +108,12 @@ BUILD_INFO = metric(
 WORKER_STATE = metric(
     "onceflow_worker_state{state}", "1 for the current state of the worker, 0 for the other states."
 )
+UPGRADE_ROLE = metric(
+    "onceflow_upgrade_role{role,lineage,other}",
+    "Always 1. The labels are the role of this version in a blue/green upgrade (active, draining, "
+    "standby, ready or inactive; active without an upgrade), the id of the application's first "
+    "version, and the id of the other version of the upgrade.",
+)
 STANDSTILL = metric(
     "onceflow_standstill_seconds",
     "How long the worker has been stalled: the time for which work has waited without progress, "
@@ -288,6 +294,11 @@ REBALANCE_DURATION = metric(
 RESTORE_REMAINING = metric(
     "onceflow_restore_remaining_records{task,store}",
     "Changelog records that remain to be restored before the task can run.",
+)
+COPY_LAG = metric(
+    "onceflow_upgrade_copy_lag{task,store}",
+    "Changelog offsets of the active version that this standby has yet to copy into a carried "
+    "table, in a blue/green upgrade.",
 )
 STORE_BYTES = metric(
     "onceflow_store_bytes{task,store}", "Size of the state store of a table on disk."

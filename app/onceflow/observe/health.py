@@ -13,7 +13,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Final
 
+from onceflow.decisions.succession import SILENT, Role, Stage
 from onceflow.environment import env
 from onceflow.ids import TaskId
 from onceflow.observe.redaction import redact_text
@@ -39,6 +41,16 @@ class TaskState(StrEnum):
     RUNNING = "running"
 
 
+ROLE_NAMES: Final = {
+    Stage.SPEAKS: "active",
+    Stage.FINISHES: "draining",
+    Stage.FOLLOWS: "standby",
+    Stage.READY: "ready",
+    Stage.RESTS: "inactive",
+}
+"""The roles of a version in a blue/green upgrade, as health checks and metrics name them."""
+
+
 class Heartbeat(StrEnum):
     """Parts of a worker that give signs of life."""
 
@@ -58,6 +70,7 @@ class Reason(StrEnum):
     STOPPING = "stopping"
     AUTHENTICATION_FAILING = "authentication_failing"
     KAFKA_UNREACHABLE = "kafka_unreachable"
+    NOT_ACTIVE = "not_active"
 
 
 _ADVICE = {
@@ -88,6 +101,9 @@ _ADVICE = {
     ),
     Reason.KAFKA_UNREACHABLE: (
         "check the brokers and the network; the worker resumes by itself, and no data is lost"
+    ),
+    Reason.NOT_ACTIVE: (
+        "send requests to the active version; 'onceflow upgrade status' shows the roles"
     ),
 }
 _STALLED = {Heartbeat.POLL: Reason.POLL_STALLED, Heartbeat.LOOP: Reason.LOOP_STALLED}
@@ -127,6 +143,7 @@ class _Facts:
     fatal: str | None = None
     stands: str = ""
     disconnected: str = ""
+    role: Role | None = None
 
 
 def task_name(task: TaskId) -> str:
@@ -166,6 +183,11 @@ class Health:
         """Record the state of the worker as a whole."""
         with self._lock:
             self._facts.worker_state = state
+
+    def role(self, role: Role) -> None:
+        """Record the role of this version in a blue/green upgrade."""
+        with self._lock:
+            self._facts.role = role
 
     def assigned(self, tasks: Iterable[TaskId]) -> None:
         """Replace the set of tasks: kept ones keep their state, others begin by taking over."""
@@ -242,16 +264,25 @@ class Health:
     def ready(self) -> HealthVerdict:
         """Return whether every assigned task runs, and makes progress if it has work.
 
-        A worker that is assigned no task is ready.
+        A worker that is assigned no task is ready, and so is one whose version is not active.
         """
+        return self._readiness(self._not_ready)
+
+    def active(self) -> HealthVerdict:
+        """Return whether the worker is ready, and its version is the one that emits output."""
+        return self._readiness(lambda at_s: self._not_ready(at_s) + self._not_active())
+
+    def _readiness(self, find_reasons: Callable[[float], list[dict[str, str]]]) -> HealthVerdict:
         at_s, failure = self._clock(), self.authentication_failure()
         warnings = [_reason("kafka", Reason.AUTHENTICATION_FAILING, failure)] if failure else []
         with self._lock:
-            reasons = self._dead() or self._stalled() + self._not_ready(at_s)
+            reasons = self._dead() or self._stalled() + find_reasons(at_s)
             facts = self._facts
             document: dict[str, object] = {
                 "status": "ready" if not reasons else "not_ready",
                 "worker": facts.worker_state.value,
+                "role": None if facts.role is None else ROLE_NAMES[facts.role.stage],
+                "other_version": "" if facts.role is None else facts.role.other,
                 "reasons": reasons,
                 "warnings": warnings,
                 "tasks": {
@@ -289,6 +320,13 @@ class Health:
                 why = f"no heartbeat for {age_s:.1f} s (timeout {bound_s:.1f} s)"
                 reasons.append(_reason(source.value, _STALLED[source], why))
         return reasons
+
+    def _not_active(self) -> list[dict[str, str]]:
+        role = self._facts.role
+        if role is None or role.stage not in SILENT:
+            return []
+        why = f"its role is {ROLE_NAMES[role.stage]}, so its output is discarded"
+        return [_reason("version", Reason.NOT_ACTIVE, why)]
 
     def _not_ready(self, at_s: float) -> list[dict[str, str]]:
         """Collect the reasons why the worker is not ready; the caller holds the lock."""

@@ -18,8 +18,10 @@ from onceflow.engine.clients.concurrency import concurrently
 from onceflow.engine.clients.topics import DEAD_LETTERS
 from onceflow.engine.event_time.punctuation import Punctuator
 from onceflow.engine.records.agent_inspection import topic_names
+from onceflow.engine.records.call_guard import CallGuard
 from onceflow.engine.records.failures import options_of
 from onceflow.engine.records.input import HeldBy
+from onceflow.engine.runtime.background import BackgroundTasks
 from onceflow.engine.runtime.ended import leave
 from onceflow.engine.runtime.ending import BoundedRun
 from onceflow.engine.runtime.lookups import look_up
@@ -92,6 +94,8 @@ class Runtime(Parts):
         self.queries = Queries(self)
         self.status = StatusCollector(self, self.queries)
         self.standstill = StandstillWatch(self)
+        self.call_guard = CallGuard(self, self.gate.loop)
+        self.background = BackgroundTasks(self)
         self.succession_watch = SuccessionWatch(self)
         self.claim_checks.append(self.succession_watch.claiming)
         self.leave = partial(leave, self)
@@ -145,6 +149,7 @@ class Runtime(Parts):
         await self.clients.start(topics.union(self._leader_topics))
         await self._look_at_growth()
         await self.succession_watch.begin()
+        self._apply_roles()
         await self.inflow.schemas.start()
         await self.ledger.start(self.clients)
         await self.participants.start()
@@ -169,6 +174,14 @@ class Runtime(Parts):
         announce(
             f"{self.app.conf.id} is running against Kafka at {where}.{page}  Press Ctrl-C to stop."
         )
+
+    def _apply_roles(self) -> None:
+        """Adapt external calls, background tasks and the status to this role and all later ones."""
+        self.background.restrict_leader()
+        cast("Any", self.app).exit_stack.callback(self.call_guard.close)
+        for part in (self.inflow.calls, self.call_guard, self.background, self.status):
+            part.apply_role()
+            self.succession.on_adopted.append(part.apply_role)
 
     def _end_calls(self) -> None:
         """Fail the sends and calls that still wait when the application's tasks have stopped."""

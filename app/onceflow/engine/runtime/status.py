@@ -47,7 +47,7 @@ from onceflow.observe.board import (
     first_of,
     shortened,
 )
-from onceflow.observe.health import TaskState, task_name
+from onceflow.observe.health import ROLE_NAMES, TaskState, task_name
 
 if TYPE_CHECKING:
     from onceflow.coordinator.client import GroupSeen
@@ -125,6 +125,7 @@ class StatusCollector(EndsWithEpoch):
         self.group: GroupSeen | None = None
         self._watching: list[asyncio.Task[None]] = []
         self._committing: tuple[int, float] | None = None
+        self._role_labels: dict[str, str] = {}
 
     def identify(self) -> None:
         """Publish the worker's identity early: people need it most if the worker cannot start."""
@@ -142,6 +143,17 @@ class StatusCollector(EndsWithEpoch):
                 librdkafka=librdkafka_version(),
             )
         )
+
+    def apply_role(self) -> None:
+        """Show the role of this version in the health checks, on the page and as a metric."""
+        runtime, role = self._runtime, self._runtime.succession.role
+        runtime.health.role(role)
+        first_version = (runtime.app.conf.id, *runtime.succession.ancestors)[-1]
+        labels = {"role": ROLE_NAMES[role.stage], "lineage": first_version, "other": role.other}
+        runtime.metrics.update(catalogue.UPGRADE_ROLE, 1, *labels.values())
+        if self._role_labels and self._role_labels != labels:
+            runtime.metrics.forget(**self._role_labels)
+        self._role_labels = labels
 
     def start(self) -> None:
         """Watch the other workers and the group, if the status page is served."""

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from onceflow.decisions.succession import SILENT, Role, Stage
 from onceflow.errors import ConfigError
 from onceflow.http import server as server_module
 from onceflow.http.protection import Protection
@@ -80,6 +81,17 @@ def test_probes_answer_200_or_503_with_reasons(server: HttpServer, health: Healt
     assert json.loads(body)["reasons"][0]["reason"] == "no_assignment_yet"
     health.assigned([])
     assert get(server.port, "/health/ready")[0] == 200
+
+
+@pytest.mark.parametrize("stage", Stage)
+def test_only_the_version_with_output_is_active(
+    server: HttpServer, health: Health, stage: Stage
+) -> None:
+    health.role(Role(stage, "shop"))
+    assert get(server.port, "/health/active")[0] == 503
+    health.assigned([])
+    assert get(server.port, "/health/ready")[0] == 200
+    assert get(server.port, "/health/active")[0] == (503 if stage in SILENT else 200)
 
 
 def test_the_page_names_what_else_there_is_and_nothing_more_is_served(server: HttpServer) -> None:
