@@ -162,7 +162,6 @@ def test_a_changed_program_differs_where_it_is_changed(shop):
     assert changed == {f"{shop.app_id}-closed"}
 
 
-@pytest.mark.long
 CALLING = """
     import socket
 
@@ -217,6 +216,7 @@ def test_an_agent_that_waits_for_a_task_ends_a_replay(shop, tmp_path, before):
     assert "audit: load_rates" in " ".join(waiting.run("replay", "--last", "1h", code=2).split())
 
 
+@pytest.mark.long
 def test_the_history_ends_where_kafka_did_not_retain_it(tmp_path, kafka, unique):
     shop = Shop(tmp_path, kafka.bootstrap, unique("cut"))
     changelog, lag = f"{shop.app_id}-total-changelog", "min.compaction.lag.ms"
