@@ -136,6 +136,8 @@ class Start(Struct, frozen=True):
     """Whether the partition has no marker: its event time begins at that of its task."""
     last_owner: Incarnation | None = None
     """The writer of the marker. Partitions that one task had together have the same."""
+    is_first: bool = False
+    """Whether the group has never committed an offset for the partition."""
 
 
 class TakenOver(Struct, frozen=True):

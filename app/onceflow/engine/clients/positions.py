@@ -29,6 +29,7 @@ from onceflow.decisions.marker import CommittedOffset, KeptPosition, recall
 from onceflow.decisions.rescale import Growth
 from onceflow.engine.clients.context import positions_topic
 from onceflow.engine.clients.growth import GROWTH_PARTITION, read_growth
+from onceflow.engine.clients.provenance import first_offset_note
 from onceflow.engine.clients.topics import Declarations, TopicPlan, loses_rows
 from onceflow.environment import env
 from onceflow.errors import ConfigError, Unreachable
@@ -268,6 +269,8 @@ class Positions:
         """Those that the application uses, as they are."""
         self.keys_note: KeysNote | None = None
         """The form of typed keys, to be noted with a claim."""
+        self.first_offsets: dict[Partition, int | None] = {}
+        """Where partitions begin that this worker is the first to claim; None for the others."""
         self.report: PositionRecord | None = None
         """How far this worker is, to be noted with the present transaction."""
         self._told = self._telling = frozenset[PositionRecord]()
@@ -385,6 +388,8 @@ class Positions:
                     delay_of(partition),
                 )
                 yield record_of(partition, position)
+                if self.first_offsets.get(partition) == at.offset:
+                    yield record_of(*first_offset_note(partition, at.offset))
 
     def notes(
         self, scattered: Iterable[str], place: WorkerPlace | None

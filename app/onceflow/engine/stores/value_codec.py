@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
+from faust.exceptions import ValueDecodeError
 from faust.types import ModelT
 
+from onceflow.columns.jsontext import read_json
 from onceflow.columns.models import Origin, has_fields
 from onceflow.engine.records.codecs import value_decoder
 from onceflow.engine.records.declared import dumps_value
 from onceflow.engine.records.json_codec import is_json
-from onceflow.engine.records.json_notes import has_more_than_model, read_value, write_value
+from onceflow.engine.records.json_notes import (
+    has_more_than_model,
+    note_behind,
+    read_value,
+    restored,
+    write_value,
+)
+from onceflow.engine.records.key_identity import canonical
 from onceflow.engine.stores.declared_values import declared_values
 
 if TYPE_CHECKING:
@@ -70,6 +81,25 @@ class ValueCodec:
             if number.__class__ is float and not number.is_integer():
                 return number
         return self._decode(row)
+
+
+_CLASS_NAME = re.compile(rb',?"__faust":\{"ns":"[^"]*"\}')
+
+
+def comparable(row: bytes) -> bytes:
+    """Return bytes that are the same for equal values, without using the table's declaration.
+
+    The order of fields and of set members, the spelling of numbers and the names of Faust's models
+    do not count. A row that is not JSON is returned unchanged.
+    """
+    try:
+        value = read_json(_CLASS_NAME.sub(b"", row))
+        if (note := note_behind(row)) is not None:
+            with suppress(ValueDecodeError, LookupError):  # the note refers to a model
+                value = restored(value, note)
+        return canonical(value)
+    except (ValueError, TypeError, RecursionError):
+        return row
 
 
 def _known(value_type: Any) -> Any:

@@ -1,0 +1,457 @@
+"""Checks the tables that a standby computes from the input, before it becomes active.
+
+A rebuilt table may differ from its predecessor on purpose, so a difference alone blocks nothing. It
+blocks a cutover only together with a cause that is not in the code: missing input, a manual
+correction, the order of several inputs, or timers that are pending in one version only.
+
+While the active version runs, the standby lags, and only rows that stay unchanged in both versions
+are compared. A risk that such a comparison cannot decide is a warning. It is decided while the
+output is paused, when both versions are at the same offsets.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from heapq import nsmallest
+from itertools import chain
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from onceflow.decisions.marker import parse
+from onceflow.decisions.succession import Closed, Stage
+from onceflow.decisions.upgrade import StandbyPlan, TablePlan
+from onceflow.engine.clients.provenance import Correction, corrections_in
+from onceflow.engine.clients.succession import closed_in
+from onceflow.engine.tables.shapes import shape_of
+from onceflow.environment import env
+from onceflow.ids import Partition
+from onceflow.kafka.changelog import LOG_START, ChangelogReader, LogSilent, poll_on
+from onceflow.kafka.offsets import Pending
+from onceflow.operate.upgrade.backlog import Backlog, BacklogReader, Work
+from onceflow.operate.upgrade.comparison import (
+    Comparison,
+    Difference,
+    Outcome,
+    has_timers,
+    interval_of,
+    shape_for,
+    trait_ms,
+)
+from onceflow.operate.upgrade.input_coverage import InputCoverage, has_windows
+from onceflow.operate.upgrade.versions import Version, Versions
+
+if TYPE_CHECKING:
+    from onceflow.engine.runtime.runtime import Runtime
+
+_CATCH_UP_S: Final = 10.0
+"""How long one comparison waits for the two versions to pass each other's offsets."""
+
+_POLL_S: Final = 0.1
+
+_EXAMPLES_MAX: Final = 3
+
+_CARRY: Final = (
+    "the table over: reset the new version, and start it with upgrade_from= and without this table "
+    "in rebuild=."
+)
+
+_UNDECIDED: Final = "Whether this blocks the cutover is decided once both versions can be compared."
+
+
+class TableReport(NamedTuple):
+    """The result of checking one computed table.
+
+    Attributes:
+        compared: the number of entries that were compared with the predecessor.
+        differing: how many of them differ.
+        examples: a few of those, one line each.
+        blockers: why a cutover would give wrong results, and what to do.
+        warnings: risks that do not block a cutover, or not yet.
+    """
+
+    name: str
+    compared: int
+    differing: int
+    examples: list[str]
+    blockers: list[str]
+    warnings: list[str]
+
+
+@dataclass(eq=False)
+class _Table:
+    """A computed table, and what is known about it.
+
+    Attributes:
+        comparison: None if it has no predecessor whose rows can be compared.
+        outcome: of the last comparison; None if the standby was too far behind.
+        missing: describes the input that it needs, but that the standby has not read.
+        corrections: those of its predecessor that the standby has not repeated.
+    """
+
+    name: str
+    plan: TablePlan
+    comparison: Comparison | None
+    outcome: Outcome | None = None
+    missing: str = ""
+    corrections: list[Correction] = field(default_factory=list[Correction])
+
+    @property
+    def is_comparable(self) -> bool:
+        return self.comparison is not None and self.comparison.is_readable
+
+    @property
+    def differences(self) -> list[Difference]:
+        return [] if self.outcome is None else self.outcome.differences
+
+
+class RebuildChecks:
+    """Compares computed tables with their predecessors, and finds what blocks a cutover.
+
+    It holds the keys of both versions' tables in memory, so that each `refresh` reads only what
+    the changelogs have gained. Close it after use.
+    """
+
+    def __init__(self, runtime: Runtime, active: Version, standby: Version) -> None:
+        self._runtime = runtime
+        self._active, self._standby = active, standby
+        self._versions: Versions | None = None
+        self._plan: StandbyPlan | None = None
+        self._tables: list[_Table] = []
+        self._readers: dict[str, ChangelogReader] = {}
+        self._coverage = InputCoverage(runtime.clients)
+
+    def close(self) -> None:
+        """Close the clients."""
+        while self._readers:
+            self._readers.popitem()[1].close()
+        if self._versions is not None:
+            self._versions.close()
+            self._versions = None
+
+    async def refresh(
+        self, active: Version, standby: Version, *, is_paused: bool
+    ) -> list[TableReport]:
+        """Return a report for every computed table; none if the standby has published no plan.
+
+        Args:
+            active: as it is now.
+            standby: as it is now.
+            is_paused: whether both have stopped at the cutover offsets. Tables are then compared
+                exactly, but only if the result can block the cutover.
+        """
+        self._active, self._standby, plan = active, standby, standby.plan
+        if plan is None:
+            return []
+        if plan != self._plan:
+            await self._begin(plan)
+        if not is_paused:
+            await self._compare_running()
+        inputs = {topic for table in self._tables for topic in table.plan.inputs}
+        await self._coverage.refresh(self._active, self._standby, inputs, is_paused=is_paused)
+        for table in self._tables:
+            await self._find_risks(table, is_paused=is_paused)
+        if is_paused and (tables := [each for each in self._compared if self._is_at_risk(each)]):
+            await asyncio.gather(*map(self._read, self._readers))
+            await self._compare(tables, is_paused=True)
+        return [self._report(table, is_paused=is_paused) for table in self._tables]
+
+    @property
+    def _compared(self) -> list[_Table]:
+        return [table for table in self._tables if table.is_comparable]
+
+    @property
+    def _is_resuming(self) -> bool:
+        """Whether the standby was active before, and only catches up on the input since then."""
+        was_deactivated = self._plan is not None and self._plan.period > 0
+        return was_deactivated or self._active.descends_from(self._standby.name)
+
+    async def _begin(self, plan: StandbyPlan) -> None:
+        self.close()
+        clients, computed = self._runtime.clients, sorted(plan.computed.items())
+        names = [(table.source_changelog, table.definition.changelog) for _, table in computed]
+        topics = await clients.admin.topics(filter(None, chain.from_iterable(names)))
+        counts = {name: topic.partition_count for name, topic in topics.items()}
+        self._tables = [
+            _Table(name, table, self._comparison_of(name, table, counts))
+            for name, table in computed
+        ]
+        pairs = [table.comparison.changelogs for table in self._tables if table.comparison]
+        for side, version in enumerate((self._active, self._standby) if pairs else ()):
+            partitions = [Partition(at[side], n) for at in pairs for n in range(counts[at[side]])]
+            positions = dict.fromkeys(partitions, LOG_START)
+            self._readers[version.name] = await asyncio.to_thread(clients.open_reader, positions)
+        self._plan = plan
+
+    def _comparison_of(
+        self, name: str, table: TablePlan, counts: Mapping[str, int]
+    ) -> Comparison | None:
+        changelogs = table.source_changelog, table.definition.changelog
+        if not counts.keys() >= {*changelogs}:
+            return None
+        manifest = self._active.manifest
+        source = None if manifest is None else manifest.tables.get(table.source)
+        kinds = {each.traits.get("kind") for each in (table.definition, source) if each}
+        sources = self._runtime.sources()
+        declared = [shape_of(each) for each in sources if each.name in {name, table.source}]
+        shape = shape_for(table, declared) if len(kinds) == 1 else None
+        if shape is None:
+            return None
+        is_copartitioned = counts[changelogs[0]] == counts[changelogs[1]]
+        return Comparison(
+            shape, changelogs, is_copartitioned=is_copartitioned, has_timers=has_timers(table)
+        )
+
+    # -- comparing --
+
+    async def _compare_running(self) -> None:
+        """Compare the rows that stay unchanged while the versions pass each other's offsets."""
+        for table in self._tables:
+            table.outcome = None
+        if not self._compared or self._standby.role.stage is Stage.RESTS:
+            return
+        active, standby = self._active.name, self._standby.name
+        try:
+            await asyncio.gather(self._read(active), self._read(standby))
+            await self._read(active)
+            until_s = env.monotonic() + _CATCH_UP_S
+            self._watch(active)
+            if not await self._catch_up(standby, until_s):
+                return
+            self._watch(standby)
+            # The standby may be ahead of what was read of the active version, and may have
+            # committed a short-lived entry that never reached the other changelog.
+            if await self._catch_up(active, until_s) and await self._catch_up(standby, until_s):
+                await self._compare(self._compared, is_paused=False)
+        except (LogSilent, Pending):
+            return  # The open transaction of a killed worker holds records back.
+
+    def _watch(self, version: str) -> None:
+        for table in self._tables:
+            if table.comparison is not None:
+                table.comparison.watch(is_active=version == self._active.name)
+
+    async def _catch_up(self, version: str, until_s: float) -> bool:
+        """Wait until a version has processed its present backlog, and read its changelogs."""
+        if self._versions is None:
+            self._versions = Versions(self._runtime, self._active.name, self._standby.name)
+        versions, backlog = self._versions, BacklogReader(self._versions)
+        is_active = version == self._active.name
+        hops = len((self._active if is_active else self._standby).internal_topics)
+        for work in [Work.PROCESS] * (not is_active) + [Work.DRAIN] * hops:
+            self._active = await versions.look(versions.active, patience_s=0)
+            self._standby = await versions.look(versions.standby, patience_s=0)
+            ranges = await backlog.ranges(self._active, self._standby)
+            ranges = [at for at in ranges if at.work is work and at.subject in {"", version}]
+            if work is Work.DRAIN and not await backlog.with_records(ranges):
+                break
+            while ranges := await backlog.with_records(ranges):
+                if env.monotonic() > until_s:
+                    return False
+                await asyncio.sleep(_POLL_S)
+                ranges = _advanced(ranges, await versions.look(version, patience_s=0))
+        await self._read(version)
+        return True
+
+    async def _read(self, version: str) -> None:
+        """Apply a version's changelogs up to their present ends."""
+        reader = self._readers[version]
+        reader.high_watermarks |= await self._runtime.clients.admin.end_offsets(
+            reader.high_watermarks
+        )
+        comparisons = [table.comparison for table in self._tables if table.comparison]
+
+        def apply_runs() -> None:
+            for run in chain.from_iterable(poll_on(reader)):
+                for comparison in comparisons:
+                    if run.topic in comparison.changelogs:
+                        comparison.apply(run)
+
+        await asyncio.to_thread(apply_runs)
+
+    async def _compare(self, tables: Collection[_Table], *, is_paused: bool) -> None:
+        for table in tables:
+            if table.comparison is not None:
+                # The active version reports its stream time only now and then until a cutover.
+                least_ms = None if is_paused else _newest_clock_ms(self._active, table.plan.inputs)
+                closed_ms = partial(_closed_ms, table.plan, *self._closed(table), least_ms)
+                compare = partial(table.comparison.compare, closed_ms, is_paused=is_paused)
+                table.outcome = await asyncio.to_thread(compare)
+
+    def _closed(self, table: _Table) -> tuple[Closed | None, Closed | None]:
+        """Return what the active version and the standby report about a table's stream time."""
+        return (
+            closed_in(self._active.reports.values(), {}).get(table.plan.source),
+            closed_in(self._standby.reports.values(), {}).get(table.name),
+        )
+
+    # -- judging --
+
+    async def _find_risks(self, table: _Table, *, is_paused: bool) -> None:
+        plan, since = table.plan, 0 if self._plan is None else self._plan.period
+        repeated = {at.key: at.at_ms for at in corrections_in(self._standby.notes, table.name)}
+        table.corrections = [
+            each
+            for each in corrections_in(self._active.notes, plan.source)
+            if each.role_number >= since and each.at_ms > repeated.get(each.key, -1)
+        ]
+        is_part = bool(plan.definition.owner) and interval_of(plan) is None
+        if not self._is_resuming and not is_part:
+            comparison = table.comparison if table.is_comparable else None
+            table.missing = await self._coverage.missing(
+                plan, self._closed(table)[1], comparison, is_paused=is_paused
+            )
+
+    def _is_at_risk(self, table: _Table) -> bool:
+        has_cause = bool(table.missing) or self._depends_on_order(table) or has_timers(table.plan)
+        return bool(table.corrections) or (has_cause and not self._is_resuming)
+
+    def _depends_on_order(self, table: _Table) -> bool:
+        """Return whether several topics feed a table that has the form of its predecessor."""
+        plan, closed = table.plan, self._closed(table)
+        # An earlier release publishes no definitions, but its reports show the window step.
+        steps_ms = {each.windows.step_ms for each in closed if each is not None}
+        is_same_form = not plan.difference and len(steps_ms) <= 1
+        is_declared = not plan.definition.owner and interval_of(plan) is None
+        return len(plan.inputs) > 1 and is_same_form and is_declared
+
+    def _report(self, table: _Table, *, is_paused: bool) -> TableReport:
+        outcome, differences = table.outcome, table.differences
+        compared = 0 if outcome is None else outcome.compared
+        report = TableReport(table.name, compared, len(differences), [], [], [])
+        report.examples.extend(self._examples(table, differences))
+        if unreadable := self._coverage.unreadable(table.plan):
+            report.blockers.append(
+                f"{self._standby.name} cannot bring table {table.name} up to date: {unreadable}. "
+                "Raise the retention of the input, and start a new version with upgrade_from= that "
+                "carries the table."
+            )
+        if not table.plan.source and table.missing:
+            report.warnings.append(
+                f"The new table {table.name} lacks a part of the input: {table.missing}. It "
+                "reflects only the remaining records."
+            )
+            return report
+        # Callbacks of entries that the standby has yet to close may still change any table.
+        is_closing = any(each.outcome and each.outcome.has_due for each in self._tables)
+        is_final = is_paused or not is_closing
+        for text, is_certain in self._findings(table, is_paused=is_paused):
+            if is_certain and (is_final or not table.is_comparable):
+                report.blockers.append(text)
+            else:
+                report.warnings.append(f"{text} {_UNDECIDED}")
+        if table.is_comparable and outcome is None and not is_paused:
+            report.warnings.append(
+                f"Table {table.name} was not compared with its predecessor, because "
+                f"{self._standby.name} has not caught up."
+            )
+        return report
+
+    def _examples(self, table: _Table, differences: Collection[Difference]) -> list[str]:
+        comparison, versions = table.comparison, (self._active.name, self._standby.name)
+        first = nsmallest(_EXAMPLES_MAX, differences, key=lambda each: each.key.inner)
+        return [] if comparison is None else [comparison.describe(at, versions) for at in first]
+
+    def _findings(self, table: _Table, *, is_paused: bool) -> Iterator[tuple[str, bool]]:
+        """Yield the causes of wrong results, each with whether it is known to affect the table."""
+        active, outcome, differences = self._active.name, table.outcome, table.differences
+        remedy = _remedy(table.plan)
+        evidence = ""
+        if differences:
+            evidence = (
+                f" Entries that differ from {active}: {len(differences):,}, such as "
+                f"{self._examples(table, differences)[0]}."
+            )
+        if table.missing and (differences or outcome is None or outcome.unsettled):
+            # Windows may yet close, and leave only those that the input still covers.
+            is_hopeless = not table.is_comparable and (is_paused or not has_windows(table.plan))
+            cause = f"The input no longer covers the rebuilt table {table.name}: {table.missing}."
+            yield f"{cause}{evidence} {remedy}", bool(differences) or is_hopeless
+        yield from self._lost_corrections(table)
+        if self._is_resuming or not differences:
+            return
+        if has_timers(table.plan) and (text := self._unmatched_timers(table)):
+            yield f"{text} {remedy}", True
+        elif self._depends_on_order(table) and not table.missing:
+            cause = (
+                f"The rebuilt table {table.name} is computed from several topics "
+                f"({', '.join(table.plan.inputs)}), whose records {self._standby.name} may have "
+                "processed in another order."
+            )
+            yield f"{cause}{evidence} {remedy}", True
+
+    def _lost_corrections(self, table: _Table) -> Iterator[tuple[str, bool]]:
+        keys, is_certain = [each.key for each in table.corrections], True
+        comparison, outcome = table.comparison, table.outcome
+        if comparison is not None and table.is_comparable:
+            if outcome is not None:
+                keys = [key for key in keys if comparison.differs_at(key)]
+            is_certain = not {*keys}.isdisjoint(at.key.inner for at in table.differences)
+        if keys:
+            shown = ", ".join(key.decode(errors="replace") for key in keys[:_EXAMPLES_MAX])
+            text = (
+                "Manual corrections ('onceflow state set' or 'state delete') of table "
+                f"{table.plan.source} would be lost, because {self._standby.name} computes the "
+                f"table from the input. Corrected entries: {len(keys):,}, such as {shown}. Repeat "
+                f"the corrections in {self._standby.name}."
+            )
+            can_carry = not (self._is_resuming or table.plan.difference)
+            yield f"{text} Alternatively, carry {_CARRY}" if can_carry else text, is_certain
+
+    def _unmatched_timers(self, table: _Table) -> str:
+        """Describe the timers that are pending in one version only; "" if there are none."""
+        lost = [each for each in table.differences if each.standby is None]
+        repeated = [each for each in table.differences if each.active is None]
+        parts = [
+            f"{len(timers):,} would fire {where}, such as {self._examples(table, timers)[0]}"
+            for timers, where in ((lost, "in neither version"), (repeated, "in both versions"))
+            if timers
+        ]
+        text = f"Of the rebuilt timers {table.name}, some are pending in one version only"
+        return f"{text}: {'; '.join(parts)}." if parts else ""
+
+
+def _remedy(table: TablePlan) -> str:
+    if table.difference:
+        return f"To carry it over with upgrade_from=, undo this change: {table.difference}."
+    return f"Carry {_CARRY}"
+
+
+def _advanced(ranges: list[Backlog], version: Version) -> list[Backlog]:
+    offsets = version.offsets
+    return [each._replace(start=offsets.get(each.partition, 0)) for each in ranges]
+
+
+def _newest_clock_ms(version: Version, topics: Collection[str]) -> int | None:
+    markers = [parse(at.metadata) for p, at in version.committed.items() if p.topic in topics]
+    return max((each.clock.clock_ms for each in markers if each and each.clock), default=None)
+
+
+def _closed_ms(
+    table: TablePlan,
+    active: Closed | None,
+    standby: Closed | None,
+    least_ms: int | None,
+    number: int,
+) -> tuple[int | None, int | None]:
+    """Return up to when the entries of a partition are due in both versions.
+
+    The standby closes what the active version has closed, so only the latter's stream time counts.
+    It is taken to be at least ``least_ms``.
+    """
+    active, standby = active or standby, standby or active
+    if active is None or standby is None:
+        return None, None
+    reported_ms = active.clocks_ms.get(number)
+    if active.partitions != standby.partitions:
+        reported_ms = min(active.clocks_ms.values(), default=None)
+    clock_ms = max((each for each in (reported_ms, least_ms) if each is not None), default=None)
+    if clock_ms is None:
+        return None, None
+    if has_timers(table):  # The time at which a timer is due includes its grace period.
+        return clock_ms, clock_ms - active.windows.lag_ms + standby.windows.lag_ms
+    closed_ms = clock_ms - active.windows.lag_ms
+    if table.definition.traits["kind"] == "sliding windows":
+        closed_ms -= trait_ms(table, "window size")
+    return closed_ms, closed_ms
