@@ -192,10 +192,10 @@ def test_the_state_history_of_an_earlier_version_can_be_read_and_audited(archive
     assert {key: (Decimal(row["amount"]), row["count"]) for key, row in totals.items()} == {
         user_of(user): (sum(map(price_of, range(user, 600, USERS))), 50) for user in range(USERS)
     }
-    # The other tables differ, because the killed worker had not yet closed all that was due.
+    # The killed worker had not yet closed all that was due, which is no difference.
     plain = ("totals", "spans", "extremes", "waited", "noted")
     audit = archive.document("audit storekeep:app --last 9999d", codes=(0, 1))
-    assert not [each for each in audit["differences"] if each["table"] in plain]
+    assert (audit["differences"], audit["unsteady"]) == ([], [])
     assert {audit["rows"][name] for name in plain} == {USERS}
 
 

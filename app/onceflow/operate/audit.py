@@ -12,7 +12,7 @@ from typing import Any
 from onceflow.decisions.moments import start_at
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.operate.past import Past
-from onceflow.operate.past_rows import Difference, differences, left_behind, rows_of
+from onceflow.operate.past_rows import Difference, compare, left_behind, rows_of
 from onceflow.operate.replay import Replay, Wish
 
 
@@ -25,7 +25,8 @@ class Audit:
         rows: how many changed rows each table has.
         differences: rows that are not what the records make.
         unsteady: tables with rows that depend on the order of several inputs, or differ with each
-            run, or come from a topic of which compaction removes records; they are not compared.
+            run, or come from a topic of which compaction removes records, or from a callback that
+            was due but had not yet run; they are not compared.
     """
 
     from_ms: int
@@ -66,10 +67,10 @@ async def audit(app: Any, folder: Path, past: Past, wish: Wish, telling: Telling
     async with Replay(app, folder, past, wish) as replay:
         async for _ in telling(replay, wish):
             pass
-        found = await asyncio.to_thread(
-            lambda: (*differences(app, replay, end.tables), *left_behind(app, replay))
-        )
-        unsteady = tuple(sorted({each.table for each in found} & _compacted(app, replay)))
+        compared = await asyncio.to_thread(compare, app, replay, end.tables, wish.until_ms)
+        found = (*compared.differences, *await asyncio.to_thread(list, left_behind(app, replay)))
+        uncertain = _compacted(app, replay) | compared.unfinished
+        unsteady = tuple(sorted({each.table for each in found} & uncertain))
         found = tuple(each for each in found if each.table not in unsteady)
         rows = dict(Counter(row.table for row in rows_of(app, replay.log.changed)))
     return Audit(wish.from_ms, wish.until_ms, rows, found, unsteady)

@@ -7,15 +7,21 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from onceflow.decisions.rescale import Placing
+from onceflow.decisions.sliding import SlidingWindows
+from onceflow.engine.event_time.lags import windows_of
 from onceflow.engine.records.json_notes import count_state_notes
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import Runtime, runtime_of
+from onceflow.engine.stores.by_clock import Clock
+from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.engine.tables.shapes import Shape, Window, shape_of
+from onceflow.engine.tables.timers import Timers
 from onceflow.ids import Partition, TaskId
 from onceflow.kafka.changelog import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partitions_for
 from onceflow.operate.replay import Replay
 from onceflow.operate.stored_rows import fold
+from onceflow.operate.table_entries import entries_of, is_due, is_internal, shown_value
 from onceflow.state.restore import KeyLayout
 
 Rows = Mapping[bytes, bytes | None]
@@ -54,7 +60,7 @@ def rows_of(app: Any, changed: Mapping[Partition, Rows]) -> Iterator[Row]:
         table = tables[partition.topic]
         shape = shape_of(table)
         for store_key in sorted(rows):
-            if store_key in shape.notes or store_key < shape.rows_from:
+            if is_internal(shape, store_key):
                 continue
             for key, window, value in _shown(shape, store_key, rows[store_key]):
                 yield Row(table.name, partition.number, key, window, value)
@@ -67,42 +73,97 @@ def _shown(shape: Shape, store_key: bytes, row: bytes | None) -> Iterable[tuple[
     return [(shape.key(at.inner), window, value) for window, value in shape.values(at, row)]
 
 
-def differences(app: Any, replay: Replay, ends: Mapping[Partition, int]) -> Iterator[Difference]:
-    """Yield the rows that differ at the end of a replay. Blocks.
+class Compared(NamedTuple):
+    """The result of comparing the tables at the end of a replay.
 
-    ``ends`` has the offsets up to which the changelogs have what was replayed.
+    Attributes:
+        unfinished: the tables that a callback may write which the workers had not yet run.
     """
-    runtime = runtime_of(app)
-    config = runtime.clients.config
-    layouts = {str(each.changelog_topic_name): each.layout for each in runtime.sources()}
-    shapes = {str(each.changelog_topic_name): shape_of(each) for each in runtime.sources()}
+
+    differences: list[Difference]
+    unfinished: set[str]
+
+
+def compare(app: Any, replay: Replay, ends: Mapping[Partition, int], until_ms: int) -> Compared:
+    """Return the entries that differ at the end of a replay. Blocks.
+
+    A replay closes everything that is due, while a worker may leave some of it to later commits.
+    Entries that are due are therefore left out.
+
+    Args:
+        app: the application, still running in ``replay``.
+        replay: that has processed all records.
+        ends: the offsets up to which the changelogs have what was replayed.
+        until_ms: the time at which the replay ends.
+    """
+    runtime, result = runtime_of(app), Compared([], set())
+    tables = {str(each.changelog_topic_name): each for each in runtime.sources()}
     for partition, start in sorted(replay.start.tables.items()):
-        layout = layouts[partition.topic]
-        stored = _read(config, partition, layout, (start, ends[partition]))
-        made = replay.log.changed.get(partition, {})
-        unequal = {k for k in stored.keys() | made.keys() if stored.get(k) != made.get(k)}
-        if one_sided := unequal - (stored.keys() & made.keys()):
-            # Only one of them has written the row: the other one has it as it was at the start.
-            before = _read(config, partition, layout, (LOG_START, start), one_sided)
-            stored, made = {**before, **stored}, {**before, **made}
-        found = {k for k in unequal if stored.get(k) != made.get(k)}
-        shape = shapes[partition.topic]
-        found -= {k for k in found if _lacks_only_notes(shape, k, stored.get(k), made.get(k))}
-        left = {(at.key, at.window): at for at in rows_of(app, {partition: _only(stored, found)})}
-        right = {(at.key, at.window): at for at in rows_of(app, {partition: _only(made, found)})}
-        for place in left.keys() | right.keys():
-            one, other = left.get(place), right.get(place)
-            at = one or other
-            if at is not None:
-                values = one and one.value, other and other.value
-                yield Difference(at.table, at.partition, *place, *values)
+        table, number = tables[partition.topic], partition.number
+        shape, closed_ms = shape_of(table), _closed_ms(runtime, table, number, until_ms)
+        replayed = replay.log.changed.get(partition, {})
+        span = start, ends[partition]
+        rows = _unequal_rows(runtime.clients.config, partition, table.layout, span, replayed)
+        stored, made = (entries_of(shape, each.items()) for each in rows)
+        keys = [*stored, *(key for key in made if key not in stored)]
+        due = {key for key in keys if is_due(shape, key, closed_ms)}
+        if due - (stored.keys() & made.keys()) and isinstance(table, StoredTable):
+            result.unfinished.update(each.name for each in runtime.graph.used_by_callback(table))
+        # The callback of a timer may set the next timer of its key.
+        fired = {key.inner for key in due} if isinstance(table, Timers) else set[bytes]()
+        for key in keys:
+            values = stored.get(key), made.get(key)
+            is_same = key in stored and key in made and _is_same(shape, *values)
+            if not (is_same or key in due or key.inner in fired):
+                shown = [shown_value(shape, each) for each in values]
+                result.differences.append(
+                    Difference(table.name, number, shape.key(key.inner), key.window, *shown)
+                )
+    return result
 
 
-def _lacks_only_notes(shape: Shape, key: bytes, stored: bytes | None, made: bytes | None) -> bool:
-    """Return whether an earlier release stored the replayed value, without its state notes."""
-    if stored is None or made is None or count_state_notes(stored) >= count_state_notes(made):
-        return False
-    return [*_shown(shape, key, stored)] == [*_shown(shape, key, made)]
+def _unequal_rows(
+    config: ClientConfig,
+    partition: Partition,
+    layout: KeyLayout,
+    span: tuple[int, int],
+    made: Rows,
+) -> tuple[Rows, Rows]:
+    """Return the stored and the replayed rows, as far as their bytes differ."""
+    stored = _read(config, partition, layout, span)
+    unequal = {k for k in stored.keys() | made.keys() if stored.get(k, ...) != made.get(k, ...)}
+    if one_sided := unequal - (stored.keys() & made.keys()):
+        # Only one of them has written the row: the other one has it as it was at the start.
+        before = _read(config, partition, layout, (LOG_START, span[0]), one_sided)
+        stored, made = {**before, **stored}, {**before, **made}
+    found = sorted(k for k in unequal if stored.get(k) != made.get(k))
+    return _only(stored, found), _only(made, found)
+
+
+def _closed_ms(runtime: Runtime, table: Any, number: int, until_ms: int) -> int | None:
+    """Return up to when the entries of a partition are due, as `is_due` takes it."""
+    task = runtime.tasks.open.get(TaskId(table.partition_count, number))
+    clock = table.kind.clock if isinstance(table, StoredTable) else None
+    clock_ms: int | None = None
+    if clock is Clock.WALL:
+        clock_ms = until_ms
+    elif clock is Clock.PARTITION and number in table.parts:
+        clock_ms = table.parts[number].newest_ms
+    elif table.follows_clock and task is not None:
+        clock_ms = task.clock.reached_ms(runtime.tasks.clocks.feeds(table, task))
+    if clock_ms is None or isinstance(table, Timers):
+        return clock_ms
+    if clock is not None and isinstance(table.grace, SlidingWindows):
+        clock_ms -= table.grace.size_ms
+    return clock_ms - windows_of(table).lag_ms
+
+
+def _is_same(shape: Shape, stored: Any, made: Any) -> bool:
+    """Return whether two values are equal, apart from state notes that earlier releases lack."""
+    if stored == made or not (isinstance(stored, bytes) and isinstance(made, bytes)):
+        return stored == made
+    lacks_notes = count_state_notes(stored) < count_state_notes(made)
+    return lacks_notes and shown_value(shape, stored) == shown_value(shape, made)
 
 
 def left_behind(app: Any, replay: Replay) -> Iterator[Difference]:
@@ -121,7 +182,7 @@ def left_behind(app: Any, replay: Replay) -> Iterator[Difference]:
             rows = written[number] = [
                 key
                 for key, row in changed.items()
-                if row is not None and key not in shape.notes and key >= shape.rows_from
+                if row is not None and not is_internal(shape, key)
             ]
             keys = [shape.record_key(shape.split(key).inner) for key in rows]
             placing.look(table.name, number, keys, partitions_for(keys, count))

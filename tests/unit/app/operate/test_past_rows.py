@@ -10,7 +10,7 @@ import pytest
 import onceflow
 from onceflow.engine.records.json_notes import BY_TYPE, with_state, write_value
 from onceflow.engine.tables.shapes import shape_of
-from onceflow.operate.past_rows import _lacks_only_notes
+from onceflow.operate.past_rows import _is_same
 
 PLAIN = b'{"cents":5}'
 NOON = dt.datetime(2026, 1, 1, 12, tzinfo=ZoneInfo("Europe/Berlin"))
@@ -33,4 +33,4 @@ def noted(**state):
 )
 def test_an_audit_accepts_an_entry_that_lacks_only_its_state_note(stored, made, is_same):
     shape = shape_of(onceflow.App("shop").Table("totals"))
-    assert _lacks_only_notes(shape, b'"ann"', stored, made) is is_same
+    assert _is_same(shape, stored, made) is is_same
