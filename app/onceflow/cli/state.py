@@ -220,18 +220,21 @@ def _change(
     from onceflow.cli.reset import stopped_app
     from onceflow.operate.reset import ResetWish
     from onceflow.operate.reset_doing import look
-    from onceflow.operate.state_by_hand import do_change, plan_change
+    from onceflow.operate.state_by_hand import do_change, plan_change, upgrade_caveat
     from onceflow.operate.stored_rows import find_source
 
     reach = Reach(endpoints=by_hand.endpoints, timeout_s=by_hand.timeout_s)
     found, in_doubt = stopped_app(app_path, by_hand.broker, reach)
     table, key, value = wished
     source = asyncio.run(find_source(found, table, by_hand.partition))
+    caveat = asyncio.run(upgrade_caveat(found, table))
     change = plan_change(found, source, key, value)
     if is_executed:
         do_change(found, change, asyncio.run(look(found, ResetWish(), in_doubt)))
     row = {"table": table, "partition": change.partition.number, **change.shown}
     shown = {name: None if each is None else text_of(each) for name, each in row.items()}
     print_result({**row, "is_executed": is_executed}, output, lambda _: print_table([shown]))
+    if caveat:
+        say(caveat)
     if not is_executed:
         say("dry run: nothing was changed; add --execute to apply the change")

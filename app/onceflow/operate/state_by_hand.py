@@ -5,18 +5,27 @@ also commits the present offsets again, as they are. From then on a worker that 
 over waits until the transaction has ended, and so finds the row. One that came earlier is a member
 of the group, or has left its marker: then the transaction is aborted. If the command is killed,
 Kafka aborts it.
+
+The same transaction records the correction, so that an upgrade does not lose it unnoticed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Mapping
 from contextlib import closing, suppress
 from itertools import chain
 from typing import Any, NamedTuple
 
 from onceflow.columns.jsontext import read_json
+from onceflow.decisions.succession import SILENT
 from onceflow.engine.clients.clients import transactional_id, transactional_ids
+from onceflow.engine.clients.context import positions_topic, wall_ms
+from onceflow.engine.clients.positions import record_of
+from onceflow.engine.clients.provenance import Correction, correction_note
+from onceflow.engine.clients.succession import role_in
+from onceflow.engine.clients.upgrade_notes import Notes, manifest_in, plan_in
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.engine.stores.declared_values import with_declared_keys
 from onceflow.engine.stores.stored_table import StoredTable
@@ -30,15 +39,18 @@ from onceflow.kafka.offsets import CommittedOffsets, Stability, metadata_of_nobo
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.producer import Outgoing, ToolWriter, TransactionalProducer, fence
 from onceflow.limits import ADMIN_S_MAX, FENCE_S_MAX
+from onceflow.operate.lag import read_positions
 from onceflow.operate.reset import PresentState, obstacles, owners_to_fence, unguarded
 from onceflow.operate.reset_doing import WRITER, end_earlier_reset
 from onceflow.operate.stored_rows import StateSource, fold
+from onceflow.operate.upgrade.versions import read_notes
 from onceflow.state.restore import KeyLayout
 
 
 class Change(NamedTuple):
     """A row of a changelog as it is to be, None for none, and what people are shown of it."""
 
+    table: str
     partition: Partition
     key: bytes
     row: bytes | None
@@ -87,7 +99,7 @@ def plan_change(app: Any, source: StateSource, key: str, value: str | None) -> C
         "before": shape.value(before),
         "after": shape.value(after),
     }
-    return Change(Partition(source.topic, number), store_key, after, shown)
+    return Change(table.name, Partition(source.topic, number), store_key, after, shown)
 
 
 def _rows(config: ClientConfig, source: StateSource, key: str) -> dict[tuple[int, bytes], bytes]:
@@ -147,6 +159,43 @@ def _encoded(table: StoredTable, store_key: bytes, before: bytes | None, value: 
     return codec.key_mark(codec.key_of(store_key)) + row
 
 
+async def upgrade_caveat(app: Any, table: str) -> str:
+    """Return what a correction means for an upgrade that is under way; "" if there is none.
+
+    Raises:
+        ConfigError: the table is a copy of the active version's table.
+    """
+    runtime, app_id = runtime_of(app), str(app.conf.id)
+    notes = await read_notes(runtime, app_id)
+    _refuse_copy(app_id, table, notes)
+    role = role_in(notes)
+    if role.stage in SILENT:
+        return f"{app_id} is not the active version. The table of {role.other} is not changed."
+    # A standby becomes known to the active version only when a cutover is requested.
+    versions = re.escape(re.sub(r"-v\d+$", "", app_id)) + r"-v\d+" + re.escape(positions_topic(""))
+    topics = {each.topic for each in await runtime.clients.admin.partitions()}
+    others = [each for each in topics - {positions_topic(app_id)} if re.fullmatch(versions, each)]
+    if not (role.other or others):
+        return ""
+    return (
+        f"Another version of {app_id} gets this correction only if it carries the table {table}. "
+        "If it rebuilds the table, repeat the correction there; a cutover is refused until then."
+    )
+
+
+def _refuse_copy(app_id: str, table: str, notes: Notes) -> None:
+    role, plan = role_in(notes), plan_in(notes)
+    if role.stage not in SILENT or manifest_in(notes) is None:
+        return
+    if plan is None or table in plan.carried:
+        verb = "may be" if plan is None else "is"
+        raise ConfigError(
+            f"{app_id} is not the active version, and its table {table} {verb} a copy of the table "
+            f"of {role.other}. Nothing was changed. Correct the entry in the active version; the "
+            "correction is then copied too. See app/docs/blue-green.md."
+        )
+
+
 def do_change(app: Any, change: Change, found: PresentState) -> None:
     """Write the row. Blocks.
 
@@ -169,6 +218,13 @@ def do_change(app: Any, change: Change, found: PresentState) -> None:
     for incarnation in owners_to_fence(found):
         for each in transactional_ids(app_id, incarnation):
             fence(config, each, FENCE_S_MAX)
+    records = [Outgoing(*change.partition, change.key, change.row)]
+    if asyncio.run(_exists(config, positions_topic(app_id))):
+        notes = read_positions(config, app_id)
+        _refuse_copy(app_id, change.table, notes)
+        correction = Correction(change.key, wall_ms(), role_in(notes).number)
+        note = record_of(*correction_note(change.table, correction))
+        records.append(Outgoing(positions_topic(app_id), 0, *note))
 
     def hold(producer: TransactionalProducer) -> None:
         rows = [(p, int(each.offset or 0), each.metadata) for p, each in sorted(at.items())]
@@ -184,11 +240,16 @@ def do_change(app: Any, change: Change, found: PresentState) -> None:
     with ToolWriter(config, transactional_id(app_id, WRITER)) as writer:
         writer.take_over()
         try:
-            writer.write([Outgoing(*change.partition, change.key, change.row)], hold)
+            writer.write(records, hold)
         except OnceflowError:
             with suppress(Unreachable):
                 end_earlier_reset(app)  # nobody has to wait until Kafka aborts it
             raise
+
+
+async def _exists(config: ClientConfig, topic: str) -> bool:
+    with closing(Admin(config)) as admin:
+        return topic in await admin.topics([topic])
 
 
 async def _members(config: ClientConfig, app_id: str) -> int:
