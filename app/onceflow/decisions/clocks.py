@@ -324,6 +324,15 @@ class TaskClock:
         reached = {each: max(self.reached.get(each, at), at) for each, at in clocks_ms.items()}
         return replace(self, reached=reached)
 
+    def with_inputs(self, raised: Mapping[Partition, InputClock]) -> TaskClock:
+        """Return the clocks with some partitions moved ahead, and their tables with them."""
+        after = TaskClock({**self.inputs, **raised})
+        reached = {
+            feeds: max(at_ms, after.reached_ms(feeds) or at_ms)
+            for feeds, at_ms in self.reached.items()
+        }
+        return replace(after, reached=reached)
+
     def at_least(self, reached: Mapping[Feeds, int]) -> TaskClock:
         """Return the clocks with some tables moved on to the times that they reached meanwhile."""
         raised = {

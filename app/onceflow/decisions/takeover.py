@@ -170,6 +170,8 @@ class TakeoverOptions(Struct, frozen=True):
 
     ``former`` are the earlier incarnations of this process. They are fenced like any other owner,
     but their end was no crash that a record could have caused.
+
+    ``skipped`` are topics whose records another version processes, so they may have been deleted.
     """
 
     own: Incarnation
@@ -178,6 +180,7 @@ class TakeoverOptions(Struct, frozen=True):
     followed: frozenset[str] = frozenset()
     dead: frozenset[Incarnation] = frozenset()
     former: frozenset[Incarnation] = frozenset()
+    skipped: frozenset[str] = frozenset()
 
 
 class _CannotTakeOver(Exception):  # noqa: N818 - never leaves this module
@@ -282,7 +285,9 @@ def _start(
             options.reset_policy is ResetPolicy.EARLIEST or partition.topic in options.followed
         )
         begin = bound.log_start_offset if is_whole else bound.log_end_offset
-        return Start(begin, is_new=True)
+        return Start(begin, is_new=True, is_first=True)
+    if partition.topic in options.skipped:
+        offset = max(offset, bound.log_start_offset)
     _check_in_log(partition, offset, bound)
     clock, owner = (None, None) if marker is None else (marker.clock, marker.incarnation)
     # At the end of the log there is no record that a lost owner could have begun.

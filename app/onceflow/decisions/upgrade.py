@@ -20,8 +20,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from enum import StrEnum
+from typing import NamedTuple
 
 from msgspec import Struct, field
+
+from onceflow.ids import Offset
 
 
 class TableDefinition(Struct, frozen=True):
@@ -138,6 +141,20 @@ class StandbyPlan(Struct, frozen=True):
     @property
     def computed(self) -> dict[str, TablePlan]:
         return {name: table for name, table in self.tables.items() if table.is_computed}
+
+
+class ActivePosition(NamedTuple):
+    """How far the active version has processed an input partition.
+
+    Attributes:
+        offset: its committed offset.
+        clock_ms: the stream time of the partition; None if it has none.
+        delay_ms: how late the partition's records arrive, as in `decisions.clocks`.
+    """
+
+    offset: Offset
+    clock_ms: int | None = None
+    delay_ms: int | None = None
 
 
 class CopyPosition(Struct, frozen=True):

@@ -13,7 +13,7 @@ Imports no rocksdict: writes go through the store.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum
 from typing import Final
 
@@ -36,8 +36,37 @@ class KeyLayout(Enum):
     WINDOWED_SETS = "windowed_sets"
     """The same behind window bounds."""
 
+    @property
+    def is_lasting(self) -> bool:
+        """Whether rows never expire. Stock Faust lets the topic's retention delete old windows."""
+        return self in {KeyLayout.PLAIN, KeyLayout.SETS}
 
-_SETS = frozenset({KeyLayout.SETS, KeyLayout.WINDOWED_SETS})
+    @property
+    def has_sets(self) -> bool:
+        """Whether the changelog has operations on sets instead of the latest value of each key."""
+        return self in {KeyLayout.SETS, KeyLayout.WINDOWED_SETS}
+
+
+def store_rows(
+    table: str, layout: KeyLayout, keys: Sequence[bytes | None], values: Sequence[bytes | None]
+) -> Mapping[bytes, bytes | None]:
+    """Return the rows that consecutive changelog records leave in a store; None deletes a row.
+
+    Raises:
+        DeserializationError: a record has no key.
+    """
+    if None in keys:
+        raise DeserializationError(
+            f"The changelog of table {table!r} has a record without a key. Neither Faust nor "
+            "onceflow writes such records, so another producer is writing to the topic, and the "
+            "restored state could be wrong. Find that producer, or reset the table."
+        )
+    present: list[bytes] = list(keys)  # pyright: ignore[reportAssignmentType] - checked above
+    if layout.has_sets:
+        return fold_operations(present, values, windowed=layout is KeyLayout.WINDOWED_SETS)
+    if layout is KeyLayout.WINDOWED:
+        present = from_changelog_many(present)
+    return dict(zip(present, values, strict=True))
 
 
 class RestoreLoader:
@@ -64,21 +93,7 @@ class RestoreLoader:
             position: the next offset to read after these records.
             now_ms: wall clock.
         """
-        if None in keys:
-            raise DeserializationError(
-                f"The changelog of table {self._table!r} has a record without a key before offset "
-                f"{position}. Neither Faust nor onceflow writes such records, so another producer "
-                "is writing to the topic, and the restored state could be wrong. Find that "
-                "producer, or reset the table."
-            )
-        present: list[bytes] = list(keys)  # pyright: ignore[reportAssignmentType] - checked above
-        if self._layout is KeyLayout.WINDOWED:
-            present = from_changelog_many(present)
-        if self._layout in _SETS:
-            windowed = self._layout is KeyLayout.WINDOWED_SETS
-            rows = fold_operations(present, values, windowed=windowed)
-        else:
-            rows = dict(zip(present, values, strict=True))
+        rows = store_rows(self._table, self._layout, keys, values)
         self._store.replay(self._table, Changes(rows.items(), (), position), now_ms=now_ms)
 
     def load_pieces(

@@ -279,6 +279,11 @@ class Context:
         """Return everything that is sealed with an epoch: tables, then aggregates."""
         return [*self.tables(), *self.aggregates]
 
+    def unfrozen(self, sources: list[Any]) -> list[Any]:
+        """Leave out the tables, aggregates and joins that a standby version does not compute."""
+        frozen = self.succession.frozen
+        return [each for each in sources if each.name not in frozen] if frozen else sources
+
     @property
     def dead_letter_topic(self) -> str:
         """The topic for records whose attempts are used up."""

@@ -7,7 +7,7 @@ they have, and their workers how far they are. `runtime.succession_watch` reads 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import orjson
@@ -15,9 +15,9 @@ import orjson
 from onceflow.decisions.clocks import latest_known
 from onceflow.decisions.marker import KeptPosition
 from onceflow.decisions.succession import ALONE, SILENT, STANDING, Closed, Role, Stage, Windows
-from onceflow.decisions.upgrade import StandbyPlan
+from onceflow.decisions.upgrade import ActivePosition, Manifest, StandbyPlan
 from onceflow.engine.clients.lineage import Lineage
-from onceflow.ids import Partition
+from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.plain import Delivery
 
 if TYPE_CHECKING:
@@ -150,14 +150,14 @@ class Succession:
         role: the role by which the open epoch goes.
         is_sure: whether the role was looked up since this worker claimed its partitions. Somebody
             may have changed it just before that, and counts on it.
-        is_delivered: whether sinks have all rows of committed epochs.
+        is_delivered: whether sinks have all rows of committed epochs; known only while draining.
         begun: what this application says of itself. If it has begun as the next version of another
             one, its topics between agents have its id in their names.
         gives_back: whether agents have to give back the input that waits for them, because the
             other version takes over. It may be a lot, and nobody speaks until it is processed.
         reported: the number of the role and the ``is_done`` of this worker's last report.
-        limits: per partition the offset up to which the other version has committed. Partitions
-            that it does not read have none.
+        limits: per partition the offset up to which agents may read in shadow mode. Partitions
+            that the other version does not read have none.
         closed: what the other version has closed, by table; None before it has said so.
         names: of tables and agents that the other version calls otherwise, by their names there.
         between: the topics that this application reads and sends to, and the other version does
@@ -167,7 +167,13 @@ class Succession:
         ancestors: as in the `Manifest`.
         allows_calls: whether the upgrade permits external calls in shadow mode although this
             version's own setting does not: the new version permits them, or the rollback does.
+        manifest: what this version publishes with its next claim.
         plan: what this version does while it is not active.
+        frozen: the tables that the open epoch must not change, except by copying.
+        active_positions: how far the active version is in the partitions that both read.
+        outputs_while_draining: counts the commits that make a check of ``is_delivered`` obsolete.
+        waiting_for: what kept this worker's last report from being done.
+        on_adopted: functions that are called when ``role`` has changed.
         lineage: the versions that were active before, whose dead letters concern this one.
         left_out: records that agents of the other version have given up, with these agents. They
             are left out here as well, until they are sent back.
@@ -185,10 +191,29 @@ class Succession:
         self.gives_back = False
         self.ancestors: tuple[str, ...] = ()
         self.allows_calls = False
-        self.plan = StandbyPlan()
+        self.manifest = Manifest()
+        self.frozen = frozenset[str]()
+        self._plan = StandbyPlan()
+        self.active_positions: Mapping[Partition, ActivePosition] = {}
+        self.waiting_for: list[str] = []
+        self.outputs_while_draining = 0
+        self.on_adopted: list[Callable[[], None]] = []
         self.lineage = Lineage()
         self.left_out: dict[Partition, dict[int, set[str]]] = {}
         self._repartition_topics = repartition_topics
+
+    @property
+    def plan(self) -> StandbyPlan:
+        return self._plan
+
+    @plan.setter
+    def plan(self, plan: StandbyPlan) -> None:
+        self._plan = plan
+        self._freeze()
+
+    def _freeze(self) -> None:
+        tables = self._plan.tables if self.is_silent else {}
+        self.frozen = frozenset(name for name, table in tables.items() if not table.is_computed)
 
     @property
     def is_silent(self) -> bool:
@@ -215,43 +240,44 @@ class Succession:
     def adopt(self) -> None:
         """Go by the role that the application has now; only between two epochs."""
         finishes = self.heard.stage is Stage.FINISHES
-        self.gives_back = finishes and self.role.stage is not Stage.FINISHES
-        self.role = self.heard
+        self.gives_back = finishes and (self.gives_back or self.role.stage is not Stage.FINISHES)
+        self.is_delivered &= not self.gives_back
+        if self.role is not self.heard:
+            self.role = self.heard
+            self._freeze()
+            for notify in self.on_adopted:
+                notify()
 
     def is_report_due(self, *, is_done: bool) -> bool:
         """Return whether an epoch has to be committed for the sake of the role."""
         return self.heard is not self.role or (
-            self.role is not ALONE and self.reported != (self.role.number, is_done)
+            bool(self.role.other) and self.reported != (self.role.number, is_done)
         )
 
     def forget_report(self) -> None:
         """Make the next report due, because the last one has the name of a former incarnation."""
         self.reported = (0, False)
 
+    def is_fetched(self, topic: str) -> bool:
+        """Return whether the role of the open epoch reads a topic at all."""
+        stage = self.role.stage
+        if stage is Stage.SPEAKS or topic.endswith(LEADER_SUFFIX):
+            return True
+        if stage is Stage.FOLLOWS:
+            return topic not in self._plan.skipped and topic not in self._plan.deferred
+        return stage is not Stage.RESTS and self._is_between(topic)
+
     def readable(self, run: Run) -> int:
         """Return how many records of a run may be processed now."""
-        stage = self.role.stage
-        if self.heard is not self.role or not self.is_sure:
+        if self.heard is not self.role or not self.is_sure or not self.is_fetched(run.topic):
             return 0
-        if stage is Stage.SPEAKS:
-            return len(run)
-        if stage is Stage.RESTS:
-            return 0
-        if self._is_between(run.topic):
-            return len(run)
-        if stage is not Stage.FOLLOWS:
-            return 0
-        limit = self.limits.get(run.partition)
+        limit = self.limits.get(run.partition) if self.role.stage is Stage.FOLLOWS else None
         return len(run) if limit is None else bisect_left(run.offsets, limit)
 
     def may_go_on(self, partition: Partition, position: int) -> bool:
         """Return whether a record at this position may be processed now."""
-        stage, limit = self.role.stage, self.limits.get(partition)
-        if stage is Stage.FOLLOWS:
-            return limit is None or position < limit
-        return stage is Stage.SPEAKS or (
-            stage in {Stage.FINISHES, Stage.READY} and self._is_between(partition.topic)
-        )
+        limit = self.limits.get(partition) if self.role.stage is Stage.FOLLOWS else None
+        return self.is_fetched(partition.topic) and (limit is None or position < limit)
 
     def is_own(self, topic: str) -> bool:
         """Return whether a topic has only records of this application, by what is known now."""
@@ -274,7 +300,7 @@ class Succession:
         stage = self.role.stage
         if stage not in SILENT:
             return clock_ms
-        if stage is Stage.RESTS or self.closed is None:
+        if stage is Stage.RESTS or self.closed is None or table in self.frozen:
             return None
         if table not in self.closed:
             return clock_ms

@@ -177,6 +177,8 @@ class Declarations:
         self.kept_ms: dict[str, int] = {}
         self._under_way: dict[tuple[str, asyncio.AbstractEventLoop], asyncio.Task[None]] = {}
         self._declared: set[str] = set()
+        self.inherited_counts: Mapping[str, int] = {}
+        """Partition counts of the previous version's internal topics, by the names here."""
         self._needed: dict[str, int] = {}
         """Partition counts that tables need of topics for which the app names none."""
 
@@ -412,6 +414,7 @@ class Declarations:
         return int(
             (plan.partitions if plan else None)
             or self.partition_counts.get(name)
+            or self.inherited_counts.get(name)
             or self._needed.get(name)
             or self._app.conf.topic_partitions
         )

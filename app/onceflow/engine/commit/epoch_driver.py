@@ -18,15 +18,14 @@ from onceflow.decisions.commit_epoch import UNDECIDED, CommitEpochs, EpochState
 from onceflow.decisions.commit_pace import CommitPace, Written
 from onceflow.decisions.crash_points import CrashPoint
 from onceflow.decisions.epoch_positions import EpochKind
-from onceflow.decisions.succession import ALONE
 from onceflow.engine.clients.context import Context
 from onceflow.engine.clients.positions import record_of
 from onceflow.engine.clients.succession import Report, report_note
 from onceflow.engine.commit.membership import departing
+from onceflow.engine.event_time.closing import wall_timers
 from onceflow.engine.records.gate import restamp
 from onceflow.engine.records.input import HeldBy
 from onceflow.engine.records.isolation import REST_FACTOR
-from onceflow.engine.stores.by_clock import Clock
 from onceflow.environment import env
 from onceflow.errors import (
     DataAtRisk,
@@ -176,6 +175,7 @@ class EpochDriver:
             case fx.BeginTransaction():
                 # The next epoch begins, on the other producer.
                 await self.transactions.begin(effect)
+                await self.work.standby.begin_epoch()
             case fx.OpenGate():
                 self._open_gate(effect)
 
@@ -306,14 +306,14 @@ class EpochDriver:
 
     def is_idle(self) -> bool:
         """Return whether an epoch could only show that time has passed, which is soon enough."""
-        by_wall = [each for each in self.context.tables() if each.kind.clock is Clock.WALL]
         return not (
             self.inflow.inputs.busy
             or self.inflow.records
             or self.sender.has_effects
             or self.context.is_bounded
             or self.context.succession.is_changing
-            or any(each.parts for each in by_wall)
+            or not self.work.standby.is_idle(self.machine.committed_offsets)
+            or any(each.parts for each in wall_timers(self.context))
             or self.work.has_due_work()
             or any(task.has_marked_due for task in self.work.tasks.open.values())
         )
@@ -383,9 +383,9 @@ class EpochDriver:
         for partition, position in self.gate.committable().items():
             offsets[partition] = max(offsets[partition], position)  # pyright: ignore[reportArgumentType]
         positions = self.transactions.positions
-        self.work.tasks.clocks.drained(offsets)
+        self.work.standby.drained(offsets)
         succession = self.context.succession
-        self._report, is_beside = None, succession.role is not ALONE
+        self._report, is_beside = None, bool(succession.role.other)
         is_reporting = succession.is_report_due(is_done=is_beside and self.work.is_done())
         has_effects = self.work.has_effects() or positions.is_renewal_due() or is_reporting
         if not has_effects:
@@ -481,6 +481,8 @@ class EpochDriver:
         if self.context.succession.gives_back:
             self.context.succession.gives_back = False
             self.inbox.post(ev.RecordFailed(self.machine.stamp))
+        elif resumed := self.work.standby.sync_fetching(self.machine.committed_offsets):
+            self.inflow.begin(self.work.position(resumed, self.holding.partitions))
         self.inflow.release_all(HeldBy.SUSPECTS, HeldBy.READERS, HeldBy.OTHER_VERSION)
         self.ready.set()
         self.inbox.settled.set()
@@ -498,6 +500,7 @@ class EpochDriver:
         if not self.inflow.isolation.is_lost:  # else the others have no work in it
             self.pace.lost(env.monotonic())
         await self._call_off()
+        self._report = None
         await self.work.drop_attempt(effect.stamp, self.transactions.aborted())
 
     def read_unread(self, partitions: Iterable[Partition]) -> None:

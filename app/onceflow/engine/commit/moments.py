@@ -216,6 +216,10 @@ class Moments(EndsWithEpoch):
         """Remember the epoch."""
         if not self._is_kept:
             return
+        if self._context.succession.frozen:  # Replaying the input would not explain copied entries.
+            self._steps, self._moves, self._taken = [], 0, None
+            self._last = self._noted = 0, {}
+            return
         if self._taken is not None:
             del self._steps[: self._taken]
             self._noted, self._moves, self._taken = self._last, 0, None

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from onceflow.decisions.succession import Stage
 from onceflow.engine.clients.context import Context
 from onceflow.engine.clients.succession import Report
 from onceflow.engine.event_time.callbacks import Callbacks
-from onceflow.engine.event_time.closing import close_due, is_wall_due
+from onceflow.engine.event_time.closing import close_due, is_wall_due, wall_timers
 from onceflow.engine.records.sender import Sender
 from onceflow.engine.stores.by_clock import Clock
 from onceflow.engine.stores.seal import Sealed, seal
@@ -21,6 +22,7 @@ from onceflow.observe.health import WorkerState
 if TYPE_CHECKING:
     from onceflow.engine.clients.clients import Clients
     from onceflow.engine.commit.membership import Membership
+    from onceflow.engine.commit.standby import StandbyEpochs
     from onceflow.engine.delivery.participants import Participants
     from onceflow.engine.event_time.punctuation import Punctuator
     from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
@@ -45,6 +47,7 @@ class OpenEpoch:
     membership: Membership
     participants: Participants
     punctuator: Punctuator
+    standby: StandbyEpochs
     parts: Sequence[EndsWithEpoch]
 
     def __post_init__(self) -> None:
@@ -67,18 +70,26 @@ class OpenEpoch:
             self.sender.has_effects
             or self.participants.rows.exist()
             or self.tasks.clocks.is_due
-            or is_wall_due(self.context.tables(), self.tasks.clocks.wall_ms())
-            or any(s.is_dirty() for s in self.context.sources())
+            or is_wall_due(wall_timers(self.context), self.tasks.clocks.wall_ms())
+            or any(s.is_dirty() for s in self._sources())
+            or self.standby.has_effects()
         )
+
+    def _sources(self) -> list[Any]:
+        """Return the tables and aggregates whose changes count; see `Succession.frozen`."""
+        return self.context.unfrozen(self.context.sources())
 
     def has_due_work(self) -> bool:
         """Return whether the last epoch left work that is due already: windows, timers or joins."""
         context = self.context
-        expiring = [each for each in context.tables() if each.kind.clock is Clock.PARTITION]
+        tables = context.unfrozen(context.tables())
+        expiring = [each for each in tables if each.kind.clock is Clock.PARTITION]
+        if context.succession.is_silent and self.standby.copies.has_backlog():
+            return True
         return not context.stands_still and (
             any(task.has_due_left for task in self.tasks.open.values())
             or any(part.expiry.backlog for each in expiring for part in each.parts.values())
-            or any(join.is_busy() for join in context.table_joins)
+            or any(join.is_busy() for join in context.unfrozen(context.table_joins))
         )
 
     def held_bytes(self) -> int:
@@ -98,24 +109,39 @@ class OpenEpoch:
             for table in self.context.tables()
         )
 
+    def unfinished(self) -> list[str]:
+        """Return what this worker still has to do before a cutover can take its next step."""
+        succession, stage = self.context.succession, self.context.succession.role.stage
+        if not succession.is_sure:
+            return ["reading its role after a rebalance"]
+        if stage not in {Stage.FINISHES, Stage.READY}:
+            return []
+        cursors = self.gate.cursors
+        busy = {c.owner for c in cursors if c.in_progress or c.batch or c.batches or c.collected}
+        found = [f"records of agent {name}" for name in sorted(busy)]
+        found += [f"changes of table {each.name}" for each in self._sources() if each.is_dirty()]
+        if any(task.has_due_left for task in self.tasks.clocks.pending()):
+            found.append("windows or timers that are due")
+        if stage is Stage.FINISHES and (self._has_output() or not succession.is_delivered):
+            found.append("the delivery of output to topics and sinks")
+        if self.standby.copies.is_clearing():
+            found.append("the start of copying the carried tables")
+        return found
+
+    def _has_output(self) -> bool:
+        return self.sender.has_effects or self.participants.rows.exist()
+
     def is_done(self) -> bool:
-        """Return whether nothing is in hand, due or on its way to a sink."""
-        succession = self.context.succession
-        return (succession.is_sure and succession.is_delivered) and not (
-            self.participants.rows.exist()
-            or any(task.has_due_left for task in self.tasks.clocks.pending())
-            or any(
-                each.in_progress or each.batch or each.batches or each.collected
-                for each in self.gate.cursors
-            )
-        )
+        """Return whether nothing is `unfinished`."""
+        return not self.unfinished()
 
     def report(self) -> Report:
         """Return how far this worker is with the open epoch, for another version."""
         succession, closed = self.context.succession, self.tasks.clocks.closed()
         between = sorted(self.context.repartition_topics | succession.between)
-        number = succession.role.number
-        return Report(self.context.incarnation, number, self.is_done(), tuple(between), closed)
+        succession.waiting_for = self.unfinished()
+        number, is_done = succession.role.number, not succession.waiting_for
+        return Report(self.context.incarnation, number, is_done, tuple(between), closed)
 
     async def close_due(self) -> bool:
         """Close windows, and let timers fire; return whether the epoch can be committed.
@@ -128,16 +154,16 @@ class OpenEpoch:
 
     async def seal(self) -> Collection[str]:
         """Produce results per commit and changelogs; return the changelogs."""
-        update = self.context.metrics.update
-        for source in (*self.context.table_joins, *self.context.aggregates):
+        update, unfrozen = self.context.metrics.update, self.context.unfrozen
+        for source in unfrozen([*self.context.table_joins, *self.context.aggregates]):
             produced = await source.emit(self.clients.transaction, self.tasks.clocks)
             for topic, records in produced.items():
                 self.sender.produced[topic] = self.sender.produced.get(topic, 0) + records
         for aggregate in self.context.aggregates:
             update(catalogue.WINDOWS_CLOSED, aggregate.windows_closed, aggregate.name)
-        sources = self.context.sources()
-        self.sealed = await seal(sources, self.clients.transaction)
-        by_name = {source.name: source for source in sources}
+        copied = await self.standby.seal(self.clients.transaction)
+        self.sealed = await seal([*self._sources(), *copied], self.clients.transaction)
+        by_name = {source.name: source for source in self.context.sources()}
         for (name, number), change in self.sealed.changes.items():
             written = (store_key for store_key, row in change.rows if row is not None)
             self.tasks.look_at_keys(by_name[name], number, written)
@@ -151,9 +177,16 @@ class OpenEpoch:
             self.tasks.apply(sealed, held)
             for topic, records in sealed.records.items():
                 self.context.metrics.update(catalogue.RECORDS_PRODUCED, records, topic)
+        succession = self.context.succession
+        if succession.role.stage is Stage.FINISHES and self._has_output():
+            succession.is_delivered = False
+            succession.outputs_while_draining += 1
+        for source in self.context.sources():
+            if source.name in succession.frozen:
+                source.drop()  # what agents wrote in shadow mode
         parts = [part for table in self.context.tables() for part in table.parts.values()]
         rows = sum(len(part.dirty) for part in parts)
-        for source in (*self.context.sources(), *self.context.table_joins):
+        for source in (*self._sources(), *self.context.table_joins):
             source.settle()
         keep_cells(parts, int(self.context.settings.state_memory_bytes) // 2)
         return rows

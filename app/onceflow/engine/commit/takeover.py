@@ -15,6 +15,7 @@ from onceflow.decisions.crash_points import CrashPoint
 from onceflow.decisions.epoch_effects import BeginTakeover
 from onceflow.decisions.known_topics import KnownTopic, changed
 from onceflow.decisions.marker import KeptPosition, forgotten
+from onceflow.decisions.succession import SILENT
 from onceflow.engine.clients.clients import log_pending
 from onceflow.engine.clients.context import Context
 from onceflow.engine.joins.table_join import look_back
@@ -52,17 +53,21 @@ class TakeoverDriver:
     effect: BeginTakeover
 
     def __post_init__(self) -> None:
-        self.options = td.TakeoverOptions(
+        self._fenced: list[str] = []
+        self.task: asyncio.Task[Any] | None = None
+        """The task that executes `run`; `cancel` cancels it."""
+
+    def _options(self) -> td.TakeoverOptions:
+        succession = self.context.succession
+        return td.TakeoverOptions(
             own=self.context.incarnation,
             reset_policy=self.context.reset_policy,
             participants=self.steps.participants.configured,
             followed=self.context.followed,
             dead=self.tasks.lives.dead(),
             former=self.context.former_incarnations,
+            skipped=succession.plan.skipped if succession.heard.stage in SILENT else frozenset(),
         )
-        self._fenced: list[str] = []
-        self.task: asyncio.Task[Any] | None = None
-        """The task that executes `run`; `cancel` cancels it."""
 
     async def run(self) -> None:
         """Take the partitions over, then post ``TakenOver``.
@@ -86,7 +91,7 @@ class TakeoverDriver:
         await asyncio.sleep(self.effect.after_s)
         for check in self.checks:
             await self.clients.answered(check)
-        steps = td.take_over(self.effect.partitions, self.options)
+        steps = td.take_over(self.effect.partitions, self._options())
         event = await self._perform(next(steps))
         while event is not None:
             event = await self._perform(steps.send(event))
@@ -154,6 +159,9 @@ class TakeoverDriver:
                 self.membership.failures.policy.claimed(starts)
                 delays_ms = {each: at.delay_ms for each, at in kept.items()}
                 self.tasks.clocks.claimed(starts, delays_ms)
+                self.positions.first_offsets |= {
+                    each: at.offset if at.is_first else None for each, at in starts.items()
+                }
                 self.steps.inbox.post(ev.TakenOver(self.effect.assignment, starts))
             case td.TakeoverFailed(message, exit_code, heuristic):
                 error = DataAtRisk(message)

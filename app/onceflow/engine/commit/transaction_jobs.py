@@ -26,6 +26,7 @@ from onceflow.engine.clients.clients import log_pending
 from onceflow.engine.clients.context import wall_ms
 from onceflow.engine.clients.positions import WorkerPlace, record_of
 from onceflow.engine.clients.succession import begun_note
+from onceflow.engine.clients.upgrade_notes import manifest_note
 from onceflow.engine.records.inbox import EpochEnded, Inbox
 from onceflow.engine.tables.global_table import changelogs_of
 from onceflow.environment import env
@@ -210,8 +211,10 @@ class TransactionJobs:
         notes = positions.notes(tasks.scattered, self._place() if is_claim else None)
         due += [(positions.topic, note.value, note.key, 0) for note in notes]
         if is_claim and positions.is_kept:
-            record = record_of(*begun_note(self.context.succession.begun))
-            due.append((positions.topic, record.value, record.key, 0))
+            succession = self.context.succession
+            for note in (begun_note(succession.begun), manifest_note(succession.manifest)):
+                record = record_of(*note)
+                due.append((positions.topic, record.value, record.key, 0))
         is_release = pending is not None and pending.kind is EpochKind.RELEASE
         if (moment := self.moments.take(is_last=is_release)) is not None:
             due.append((self.moments.topic, moment, None, 0))

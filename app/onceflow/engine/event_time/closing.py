@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING
 
 from onceflow.decisions.due import Agenda
 from onceflow.decisions.ending import Closing, second_after
+from onceflow.decisions.succession import Stage
 from onceflow.engine.event_time.callbacks import CallbackArguments, Callbacks
 from onceflow.engine.event_time.due_rows import MORE, Due
 from onceflow.engine.records.sender import sender_of
@@ -39,6 +40,7 @@ from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
 from onceflow.observe import catalogue
 
 if TYPE_CHECKING:
+    from onceflow.engine.clients.context import Context
     from onceflow.engine.event_time.task_clocks import TaskClocks
     from onceflow.engine.stores.task import Task
 
@@ -51,7 +53,7 @@ async def close_due(callbacks: Callbacks, clocks: TaskClocks) -> None:
         StaleAttempt: the epoch was aborted while a callback ran.
     """
     expired = await _close_expired(callbacks)
-    by_wall = _InOrder(list(_by_wall(callbacks.context.tables(), clocks.wall_ms())))
+    by_wall = _InOrder(list(_by_wall(wall_timers(callbacks.context), clocks.wall_ms())))
     if by_wall.exists():
         await _close(by_wall, callbacks, callbacks.called)
     if clocks.closing is None:
@@ -76,9 +78,16 @@ async def _close_tasks(callbacks: Callbacks, clocks: TaskClocks) -> None:
             clocks.tasks[task.id] = clocks.tasks.pop(task.id)  # comes last in the next epoch
 
 
-def is_wall_due(tables: Iterable[StoredTable], wall_ms: int) -> bool:
-    """Return whether a timer is due by the wall clock."""
-    by_wall = [each.parts.values() for each in tables if each.kind.clock is Clock.WALL]
+def wall_timers(context: Context) -> list[StoredTable]:
+    """Return the wall-clock timers that may fire. Only the active version of an upgrade has any."""
+    if context.succession.role.stage is not Stage.SPEAKS:
+        return []
+    return [each for each in context.tables() if each.kind.clock is Clock.WALL]
+
+
+def is_wall_due(timers: Iterable[StoredTable], wall_ms: int) -> bool:
+    """Return whether one of the wall-clock timers is due."""
+    by_wall = [each.parts.values() for each in timers]
     for part in chain.from_iterable(by_wall):
         if part.is_due(wall_ms):
             return True
@@ -89,7 +98,7 @@ def is_wall_due(tables: Iterable[StoredTable], wall_ms: int) -> bool:
 def _by_wall(tables: Iterable[StoredTable], wall_ms: int) -> Iterator[Due]:
     """Yield the timers that are due by the wall clock, per partition."""
     for table in tables:
-        if table.kind.clock is Clock.WALL and table.kind.due is not None:
+        if table.kind.due is not None:
             for part in table.parts.values():
                 yield table.kind.due(table, part, wall_ms)
 
@@ -99,7 +108,7 @@ async def _close_expired(callbacks: Callbacks) -> list[_InOrder]:
     found: list[_InOrder] = []
     if callbacks.context.is_settling:
         return found
-    for table in callbacks.context.tables():
+    for table in callbacks.context.unfrozen(callbacks.context.tables()):
         for part in list(table.parts.values()) if table.kind.clock is Clock.PARTITION else ():
             if part.newest_ms is None:
                 part.expiry.backlog = False  # An abort has emptied the table.

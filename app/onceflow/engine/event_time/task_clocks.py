@@ -23,7 +23,7 @@ from onceflow.decisions.clocks import (
 from onceflow.decisions.ending import Closing, Dues
 from onceflow.decisions.epoch_events import Start
 from onceflow.decisions.marker import MarkerClock
-from onceflow.decisions.succession import ALONE, Closed
+from onceflow.decisions.succession import Closed
 from onceflow.engine.clients.context import Context, wall_ms
 from onceflow.engine.event_time.lags import windows_of
 from onceflow.engine.event_time.late_warnings import LateWarnings
@@ -151,7 +151,7 @@ class TaskClocks(EndsWithEpoch):
     def bounded_ms(self, table: Any, task: Task, reached_ms: int | None) -> int | None:
         """Return the watermark of a table, limited by that of another version that is active."""
         succession = self._context.succession
-        if succession.role is ALONE:
+        if not succession.is_silent:
             return reached_ms
         place = task.id.number, table.partition_count
         return succession.bounded_ms(table.name, place, windows_of(table), reached_ms)
@@ -269,6 +269,21 @@ class TaskClocks(EndsWithEpoch):
         self._note_moved()
         is_marked = any(task.has_marked_due for task in self.pending())
         self._is_due = self._find_due() or is_marked or self._is_renewal_due(now_ms, bound_ms)
+
+    def adopt(self, clocks: Mapping[Partition, tuple[int, int | None]]) -> bool:
+        """Raise partitions to another version's stream time and delay; return whether any moved."""
+        has_moved = False
+        for task in self.pending():
+            known = cast("TaskClock", task.pending)
+            raised = {
+                partition: InputClock.restored(clock_ms, self.age_ms(clock_ms), delay_ms)
+                for partition in known.inputs.keys() & clocks.keys()
+                for clock_ms, delay_ms in [clocks[partition]]
+                if clock_ms > (known.inputs[partition].clock_ms or -1)
+            }
+            if raised:
+                task.pending, has_moved = known.with_inputs(raised), True
+        return has_moved
 
     @property
     def read_ms(self) -> int:

@@ -91,7 +91,6 @@ class Mentioned:
         has_unknown_groups: whether there are other calls of ``group_by``.
         has_derived_streams: whether the code calls ``group_by`` or ``through``.
         may_feed_others: whether these may write to a topic that other agents read.
-        libraries: the modules of what the code uses.
     """
 
     objects: list[Any] = field(default_factory=list[Any])
@@ -99,7 +98,6 @@ class Mentioned:
     has_unknown_groups: bool = False
     has_derived_streams: bool = False
     may_feed_others: bool = False
-    libraries: set[str] = field(default_factory=set[str])
 
 
 def mentioned_by(function: Callable[..., Any]) -> Mentioned:
@@ -127,36 +125,9 @@ def mentioned_by(function: Callable[..., Any]) -> Mentioned:
             is_function = isinstance(value, FunctionType)
             if is_function and value.__module__.partition(".")[0] == package:
                 waiting.append(value)
-            elif is_function:
-                found.libraries.add(value.__module__)
-            else:
+            elif not is_function:
                 found.objects.append(value)
-                is_module = isinstance(value, ModuleType)
-                found.libraries.add(value.__name__ if is_module else type(value).__module__)
     return found
-
-
-_SERVICES = re.compile(
-    r"(requests|httpx|aiohttp|urllib\.request|http\.client|smtplib|aiosmtplib|socket|websockets|grpc"
-    r"|boto3|botocore|aiobotocore|redis|pymongo|motor|psycopg|psycopg2|asyncpg|pymysql|sqlalchemy"
-    r"|stripe|twilio|sendgrid|slack_sdk|pika|paho)(\.|$)"
-)
-"""Modules of clients for services, mail and databases."""
-
-
-def services_of(agent: Any) -> list[str]:
-    """Return the libraries by which the code of an agent may call services."""
-    found = [each.partition(".")[0] for each in agent.mentioned.libraries if _SERVICES.match(each)]
-    return sorted(set(found))
-
-
-def calling_agents(app: AppT) -> str:
-    """Name the agents that may call services, with what shows it; "" if there are none."""
-    return ", ".join(
-        f"{name} ({', '.join(services_of(agent)) or 'ahead='})"
-        for name, agent in sorted(cast("Any", app).agents.items())
-        if agent.ahead is not None or services_of(agent)
-    )
 
 
 def codes_of(code: CodeType) -> Iterator[CodeType]:

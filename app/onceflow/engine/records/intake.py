@@ -79,6 +79,7 @@ class Intake(EndsWithEpoch):
         waits, schemas, calls, isolation: hold records back, in this order; see `HeldBy`.
         strays: records of producers that do not know yet how many partitions the topic has.
         paused: agents that get no records, and nor does who reads their topics with them.
+        suspended: partitions that are not fetched, because of the version's role in an upgrade.
     """
 
     def __init__(
@@ -116,6 +117,7 @@ class Intake(EndsWithEpoch):
         }
         """Per reason how many records of a partition's first run need not wait for it."""
         self.paused = frozenset[str]()
+        self.suspended: set[Partition] = set()
         self.records = self.size_bytes = 0
         self.poll: PollThread | None = None
         self._began_s: dict[int, float] = {}
@@ -326,6 +328,9 @@ class Intake(EndsWithEpoch):
             if left_out := self.context.succession.left_out.get(run.partition):
                 owners = only or frozenset([each.owner for each in readers])
                 only = owners - left_out.get(run.offsets[0], set()) or NOBODY
+            if self.context.succession.is_silent and self.context.succession.plan.idle_agents:
+                owners = only or frozenset([each.owner for each in readers])
+                only = owners - self.context.succession.plan.idle_agents or NOBODY
             given_up = policy.given_up(run.partition).get(Offset(run.offsets[0]), ())
             batch = Batch(run, self.gate.stamp, len(cursors), only, frozenset(given_up))
             batch.belongs_to = belongs_to
@@ -382,6 +387,11 @@ class Intake(EndsWithEpoch):
     # -- aborts, and partitions that come and go --
 
     def read_on(self, offsets: Mapping[Partition, Offset]) -> None:
+        """Fetch partitions from these offsets on, unless the version's role does not read them."""
+        is_fetched = self.context.succession.is_fetched
+        self.suspended.difference_update(offsets)
+        self.suspend({each: at for each, at in offsets.items() if not is_fetched(each.topic)})
+        offsets = {each: at for each, at in offsets.items() if each not in self.suspended}
         # Do not await: the poll thread may be in a revocation, which waits for later events.
         if offsets:
             poll = self.poll
@@ -389,6 +399,18 @@ class Intake(EndsWithEpoch):
             for partition in offsets.keys() & self.inputs.keys():
                 self.inputs[partition].unfinished.cut(offsets[partition])
             self.inbox.spawn(self._positioned(cast("PollThread", poll).start_at(offsets)))
+
+    def suspend(self, offsets: Mapping[Partition, Offset]) -> None:
+        """Stop fetching partitions, and forget their records from these offsets on."""
+        if not offsets:
+            return
+        if self.poll is not None:
+            self.poll.pause(offsets)
+        self.drop(offsets)
+        self.calls.leave(frozenset(offsets))
+        for partition in offsets.keys() & self.inputs.keys():
+            self.inputs[partition].unfinished.cut(offsets[partition])
+        self.suspended.update(offsets)
 
     def begin(self, offsets: Mapping[Partition, Offset]) -> None:
         """Deliver those partitions from these offsets on that are not read at present."""
@@ -450,5 +472,6 @@ class Intake(EndsWithEpoch):
             self.poll.pause(partitions)
         self.drop(partitions)
         self.calls.leave(partitions)
+        self.suspended.difference_update(partitions)
         for partition in partitions:
             self.context.metrics.forget(topic=partition.topic, partition=partition.number)

@@ -130,6 +130,7 @@ class TableWaits:
         followed = [
             self._of(Partition(topic, run.number), agent, arrival.monotonic_s)
             for topic, agents in wait.followers.items()
+            if self._context.succession.is_fetched(topic)  # else a standby copies the table
             for agent in agents
         ]
         count = going(run.event_times, followed, has_waited=False)

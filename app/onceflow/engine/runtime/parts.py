@@ -22,6 +22,7 @@ from onceflow.engine.commit.epoch_driver import EpochDriver
 from onceflow.engine.commit.membership import Membership
 from onceflow.engine.commit.moments import Moments
 from onceflow.engine.commit.open_epoch import OpenEpoch
+from onceflow.engine.commit.standby import StandbyEpochs
 from onceflow.engine.commit.takeover import TakeoverDriver
 from onceflow.engine.commit.transaction_jobs import TransactionJobs
 from onceflow.engine.commit.unassigned_sends import UnassignedSends
@@ -46,6 +47,7 @@ from onceflow.engine.runtime.topic_watch import TopicWatch
 from onceflow.engine.runtime.witnesses import Witnesses
 from onceflow.engine.stores.replica import Replicas
 from onceflow.engine.stores.stores import Stores
+from onceflow.engine.tables.table_copies import TableCopies
 from onceflow.engine.tables.tasks import Tasks
 from onceflow.environment import env
 from onceflow.ids import Stamp, new_incarnation
@@ -104,6 +106,10 @@ class Parts(Context):
             lambda: concurrently(self.topic_watch.look(), self.other_programs.let_go()),
             self.moments.begin,
         ]
+        self.copies = TableCopies(
+            *(self, clients, self.inbox, self.positions, self.stores, self.tasks.open),
+            self.gate.progress.set,
+        )
         self.epochs: EpochDriver
         self.produced: set[str] = set()
         clients.forgotten.written_topics = self._written_topics
@@ -152,15 +158,16 @@ class Parts(Context):
         ``others`` end with each epoch as well, after the parts that are known here.
         """
         tasks, given_up = self.tasks, self.punctuator.given_up
+        standby = StandbyEpochs(self, self.positions, self.inflow, tasks, self.copies)
         ending = (
             self.moments,  # before the clocks forget how far they were
             *(tasks.clocks, tasks.earlier, given_up, self.participants.rows, self.sender),
             *(self.inflow, self.failures.letters, self.failures, self.inflow.calls),
-            *(self.refusals, self.ledger, *others),
+            *(self.refusals, self.ledger, standby, *others),
         )
         work = OpenEpoch(
             *(self, self.clients, self.sender, self.inflow, tasks, self.membership),
-            *(self.participants, self.punctuator, ending),
+            *(self.participants, self.punctuator, standby, ending),
         )
         transactions = TransactionJobs(
             *(self, self.clients, self.inbox, self.membership, self.positions, self.moments),

@@ -1,45 +1,39 @@
-"""Watches the role of this application beside another version of it; see `decisions.succession`.
+"""Follows the role of this application in a blue/green upgrade; see `decisions.succession`.
 
-Both versions have notes in their topics of positions: who has which role, and how far each worker
-is. A worker asks where the topic ends once a second, and several times while roles change, and
-reads on only if it has grown.
+The role is a note in the application's offset backup topic. A worker looks up the end of that topic
+once a second, more often while roles change, and reads it only if it has grown. An active version
+depends on nothing of the other one, whose topics may have been deleted.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import closing, suppress
-from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from onceflow.decisions import epoch_events as ev
 from onceflow.decisions.succession import ALONE, SILENT, Role, Stage
-from onceflow.elsewhere import app_beside, is_elsewhere
-from onceflow.engine.clients.context import dead_letter_topic, positions_topic
-from onceflow.engine.clients.positions import Positions
+from onceflow.elsewhere import app_beside
+from onceflow.engine.clients.context import positions_topic
 from onceflow.engine.clients.roles import give_roles, role_writer
-from onceflow.engine.clients.succession import (
-    Begun,
-    begun_in,
-    closed_in,
-    names_of,
-    reports_in,
-    role_in,
-)
-from onceflow.engine.records.dead_letters import AGENT, OFFSET, PARTITION, TOPIC
+from onceflow.engine.clients.succession import Begun, begun_in, role_in
 from onceflow.engine.records.input import HeldBy
-from onceflow.engine.runtime.succession_refusals import refuse_loud, refuse_moved_keys
+from onceflow.engine.runtime.left_out import recall_lineage
+from onceflow.engine.runtime.other_version import OtherVersion
+from onceflow.engine.runtime.retired import check_not_retired, refuse_retired
+from onceflow.engine.runtime.standby_planner import StandbyPlanner
+from onceflow.engine.runtime.succession_refusals import refuse_moved_keys, refuse_wall_timers
 from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, ConfigError, OnceflowError
 from onceflow.ids import Partition
-from onceflow.kafka.changelog import LOG_START, poll_on
-from onceflow.kafka.offsets import CommittedOffsets, Pending, Stability
-from onceflow.limits import OFFSETS_S_MAX, SWITCH_S_MAX
+from onceflow.kafka.offsets import Pending
+from onceflow.limits import SWITCH_S_MAX
 from onceflow.observe.events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
+    from onceflow.engine.clients.upgrade_notes import Notes
     from onceflow.engine.runtime.parts import Parts
 
 log = EventLogger(__name__)
@@ -62,72 +56,102 @@ _MEANING: Final = {
         "records in flight."
     ),
     Stage.FOLLOWS: (
-        "This version is in shadow mode: it builds its state, and its output is discarded."
+        "This version is a standby in shadow mode: it copies or computes its state, and emits no "
+        "output."
     ),
     Stage.READY: "This version has reached the cutover offsets, and is about to become active.",
-    Stage.RESTS: "This version is inactive: it reads no input, and keeps its state for a rollback.",
+    Stage.RESTS: "This version is inactive: it processes no input, and is kept for a rollback.",
 }
 
 
+_CANCELLED: Final = {(Stage.FINISHES, Stage.SPEAKS), (Stage.READY, Stage.FOLLOWS)}
+"""The changes of a stage that only a cancelled cutover causes."""
+
+
 class SuccessionWatch:
-    """Learns the role of the application, and how far the other version is."""
+    """Reads the role of the application, and prepares the worker for each new one."""
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
         self._succession = parts.succession
-        self._other: Positions | None = None
+        self._planner = StandbyPlanner(parts, parts.graph, parts.declarations)
+        self._other = OtherVersion(parts, self._planner)
+        self._other_notes: Notes = {}
         self._ends: Mapping[Partition, int] = {}
         self._changed_s = float("-inf")
         self._looking = asyncio.Lock()
         self._has_ended = False
-        self._offsets: CommittedOffsets | None = None
-        self._letters: dict[Partition, int] = {}
-        """How far the other version's dead letters are read."""
         self._claims = 0
         """How many takeovers have begun."""
 
     async def begin(self) -> None:
-        """Learn the role at the start of a worker.
+        """Read the role at the start of a worker.
 
         Raises:
-            ConfigError: it cannot follow the version that the setting ``after`` names; exit 2.
+            ConfigError: this version cannot replace the one that its settings name; exit 2.
             Unreachable: Kafka does not answer.
         """
         parts, succession = self._parts, self._succession
-        positions, after = parts.positions, parts.settings.after or ""
+        positions, after = parts.positions, parts.settings.predecessor
         topics = [positions.topic, *([positions_topic(after)] if after else [])]
         found = await parts.clients.admin.topics(topics)
-        role, begun = ALONE, Begun()
+        notes: Notes = {}
         if positions.topic in found:
             notes = await positions.read_ended_notes()
-            if after or role_in(notes) is not ALONE:
+            if after or role_in(notes).other:
                 notes = await self._decided(positions.read_notes)
             # Else there is one version, which waits for nothing: its claim ends what the dead have
             # open, and the role is looked up behind it.
-            role, begun = role_in(notes), begun_in(notes)
-        if role is ALONE and after:
-            if positions.known_topics:
-                raise ConfigError(
-                    f"{parts.app.conf.id} has already run on its own, so it cannot start in shadow "
-                    f"mode to replace {after}: its output would stop and later resume. No records "
-                    "were processed. Remove after=, or give the new version its own application "
-                    "id, for example with version=2. See app/docs/blue-green.md."
-                )
-            if positions_topic(after) not in found:
-                raise ConfigError(
-                    f"No application {after} has run on this Kafka cluster with a release of "
-                    "onceflow that supports blue/green upgrades. No records were processed. Check "
-                    "that after= is the application id in the first log line of the old version, "
-                    "or first upgrade its workers to this release of onceflow. See "
-                    "app/docs/blue-green.md."
-                )
+            check_not_retired(str(parts.app.conf.id), notes)
+        else:
+            await refuse_retired(parts)
+        role, begun = role_in(notes), begun_in(notes)
+        is_first_start = role is ALONE and bool(after)
+        if is_first_start:
+            self._check_successor(after, has_predecessor=positions_topic(after) in found)
             role, begun = Role(Stage.FOLLOWS, after), Begun(after)
         renamed = self._renamed() or begun.renamed
         succession.begun = Begun(begun.after, frozenset(parts.graph.sends()), renamed)
-        if role.stage in SILENT or is_elsewhere():
-            refuse_loud(parts, role)
+        is_successor = role.stage in SILENT and role.other == begun.after
+        other_notes = await self._read_other(role)
+        self._other.learn_names(other_notes)
+        if is_first_start:
+            parts.key_forms.inherit(other_notes)
+        self._planner.begin(role, notes, other_notes if is_successor else None)
+        recall_lineage(parts, notes)
         self._hear(role)
         succession.adopt()
+
+    async def _read_other(self, role: Role) -> Notes:
+        """Return the other version's notes; an active version can do without them."""
+        if not role.other:
+            return {}
+        positions = self._other.positions_of(role.other)
+        if role.stage is not Stage.SPEAKS:
+            return await self._decided(positions.read_notes)
+        with suppress(ConfigError):
+            if await self._parts.clients.admin.topics([positions.topic]):
+                return await positions.read_ended_notes()
+        return {}
+
+    def _check_successor(self, after: str, *, has_predecessor: bool) -> None:
+        parts = self._parts
+        setting = "upgrade_from=" if parts.settings.upgrade_from else "after="
+        if parts.positions.known_topics:
+            raise ConfigError(
+                f"{parts.app.conf.id} has already run on its own, so it cannot start in shadow "
+                f"mode to replace {after}: its output would stop and later resume. No records "
+                f"were processed. Remove {setting}, or give the new version its own application "
+                "id, for example with version=2. See app/docs/blue-green.md."
+            )
+        if not has_predecessor:
+            raise ConfigError(
+                f"No application {after} has run on this Kafka cluster with a release of "
+                "onceflow that supports blue/green upgrades. No records were processed. Check "
+                f"that {setting} is the application id in the first log line of the old version, "
+                "or first upgrade its workers to this release of onceflow. See "
+                "app/docs/blue-green.md."
+            )
 
     def _renamed(self) -> dict[str, str]:
         """Return the setting ``renamed``.
@@ -135,7 +159,7 @@ class SuccessionWatch:
         Raises:
             ConfigError: the application has no table or agent of a name; exit 2.
         """
-        app = cast("Any", self._parts.app)
+        app = self._parts.app
         known = {*app.agents, *[str(each.name) for each in self._parts.sources()]}
         pairs = filter(None, (self._parts.settings.renamed or "").split(","))
         renamed = dict([each.split("=") for each in pairs])
@@ -166,27 +190,34 @@ class SuccessionWatch:
                 self._parts.trouble.note_or_raise(error)
 
     async def claiming(self) -> None:
-        """Read nothing until the role is looked up behind the claim that begins.
+        """Prepare a takeover; no record is read until the role is looked up behind its claim.
 
         Raises:
-            ConfigError: the application has a role, and may not write its notes, or the tables that
-                it begins would be wrong; exit 2.
+            ConfigError: the application has a role and may not write its notes, or its tables
+                would be wrong; exit 2.
         """
-        is_kept = self._parts.positions.is_kept
-        if not is_kept and self._succession.role is not ALONE:
+        parts, succession = self._parts, self._succession
+        is_kept = parts.positions.is_kept
+        if not is_kept and succession.role.other:
             raise ConfigError(
-                f"A blue/green upgrade needs the topic {self._parts.positions.topic}, and this "
+                f"A blue/green upgrade needs the topic {parts.positions.topic}, and this "
                 "worker is not allowed to write to it. No records were processed. Grant the "
                 "missing ACLs; 'onceflow topology --resources' lists all that are required. See "
                 "app/docs/reference/kafka.md."
             )
-        former = self._succession.begun.after or app_beside(str(self._parts.app.conf.id))
-        if former and not self._parts.positions.known_topics:
-            await refuse_moved_keys(self._parts, former)
-        self._succession.is_sure = not is_kept
+        succession.is_sure = not is_kept
         self._claims += 1
+        self._planner.describe()
+        self._other.forget_limits()
+        if succession.heard.stage is not Stage.SPEAKS:
+            await self._decided(self.look)  # The takeover depends on the plan.
+        former = succession.begun.after or app_beside(str(parts.app.conf.id))
+        if former and not parts.positions.known_topics:
+            if succession.is_silent:
+                refuse_wall_timers(parts, former)
+            await refuse_moved_keys(parts, former)
         if is_kept:
-            self._parts.inbox.spawn(self._make_sure(self._claims))
+            parts.inbox.spawn(self._make_sure(self._claims))
 
     async def _make_sure(self, claim: int) -> None:
         """Look up the role behind a claim."""
@@ -195,6 +226,7 @@ class SuccessionWatch:
         if claim == self._claims:
             self._succession.is_sure = True
             self._parts.inflow.release_all(HeldBy.OTHER_VERSION)
+            self._parts.gate.progress.set()
 
     async def _decided(self, ask: Callable[[], Awaitable[T]]) -> T:
         """Repeat while the transaction of a worker that died holds notes back; it times out."""
@@ -210,8 +242,7 @@ class SuccessionWatch:
         with suppress(TimeoutError):  # Kafka may not answer a look that is under way.
             async with asyncio.timeout(LOOK_S), self._looking:
                 pass
-        if self._offsets is not None:
-            self._offsets.close()
+        self._other.close()
 
     async def look(self) -> None:
         """Learn the role, and how far the other version is.
@@ -226,93 +257,55 @@ class SuccessionWatch:
 
     async def _look(self) -> None:
         parts, succession = self._parts, self._succession
-        watched = [parts.positions, *([] if self._other is None else [self._other])]
-        topics = [Partition(each.topic, 0) for each in watched]
+        role, topics = succession.heard, [parts.positions.topic]
+        if role.stage is not Stage.SPEAKS:
+            topics.append(positions_topic(role.other))
         # A claim writes to the topic, and records wait for this look: read without asking first.
-        ends = await parts.clients.admin.end_offsets(topics) if succession.is_sure else {}
+        watched = [Partition(topic, 0) for topic in topics]
+        ends = await parts.clients.admin.end_offsets(watched) if succession.is_sure else {}
         is_moved = not ends or ends != self._ends
-        role = role_in(await parts.positions.read_notes()) if is_moved else succession.heard
-        if role.other and (is_moved or role.stage is Stage.FOLLOWS):
-            # Before the role is heard, and in this order: what was closed by then, the other
-            # version's offsets passed before.
-            await self._look_at_other(role)
+        if is_moved:
+            notes = await parts.positions.read_notes()
+            check_not_retired(str(parts.app.conf.id), notes)
+            recall_lineage(parts, notes)
+            role = max(role, role_in(notes), key=lambda each: each.number)
+        # A plan needs the subscribed topics, which are known once partitions are assigned.
+        is_planning = self._claims and role.stage is not Stage.SPEAKS
+        if is_planning and (is_moved or role.stage is not Stage.FINISHES):
+            if is_moved:
+                self._other_notes = await self._other.positions_of(role.other).read_notes()
+            await self._other.refresh(role, self._other_notes)
         self._ends = ends  # unless an error came: then the same is read again
         self._hear(role)
-        if role.stage is Stage.FOLLOWS:
+        if role.stage in SILENT:
             parts.inflow.release_all(HeldBy.OTHER_VERSION)
+            parts.gate.progress.set()
         if succession.role.stage is Stage.FINISHES:
             if env.monotonic() - self._changed_s > SWITCH_S_MAX * 1.5:
                 await self._take_back(succession.role.other)
-            succession.is_delivered = not parts.epochs.two_phase.in_doubt and all(
-                [await each.is_drained() for each in parts.outbox_sinks.appliers.values()]
-            )
+            await self._check_delivery()
+
+    async def _check_delivery(self) -> None:
+        """Find out whether the sinks have all rows of the epochs that are committed by now."""
+        parts, succession = self._parts, self._succession
+        outputs = succession.outputs_while_draining
+        is_delivered = not parts.epochs.two_phase.in_doubt and all(
+            [await each.is_drained() for each in parts.outbox_sinks.appliers.values()]
+        )
+        succession.is_delivered = is_delivered and outputs == succession.outputs_while_draining
 
     async def _take_back(self, other: str) -> None:
-        """Speak again, because the command that lets the other version take over has gone."""
+        """Become active again, because the command that began the cutover has gone."""
         own = str(self._parts.app.conf.id)
-        with role_writer(self._parts.clients.config, own, other) as writer:
+        with role_writer(self._parts.clients.config, own) as writer:
             try:
                 await asyncio.to_thread(writer.take_over)
                 role = role_in(await self._parts.positions.read_notes())
-                if role.stage is Stage.FINISHES:
+                if role.stage is Stage.FINISHES and role.other == other:
                     stages = {own: Stage.SPEAKS, other: Stage.FOLLOWS}
                     await asyncio.to_thread(give_roles, writer, {own: role}, stages)
             except OnceflowError as error:  # another worker of this application does it
                 self._parts.trouble.note(error)
-
-    async def _look_at_letters(self, other: str) -> None:
-        """Find out which records the other version has given up."""
-        topic = dead_letter_topic(other)
-        found = await self._parts.clients.admin.topics([topic])
-        count = found[topic].partition_count if topic in found else 0
-        positions = {each: self._letters.get(each, LOG_START) for each in _numbers(topic, count)}
-        if positions and await self._parts.clients.admin.end_offsets(positions) != positions:
-            await asyncio.to_thread(self._read_letters, positions)
-
-    def _read_letters(self, positions: Mapping[Partition, int]) -> None:
-        left_out = self._succession.left_out
-        with closing(self._parts.clients.open_reader(positions)) as reader:
-            for run in chain.from_iterable(poll_on(reader)):
-                for headers in run.headers or ():
-                    named = dict(headers or ())
-                    if named.keys() >= {TOPIC, PARTITION, OFFSET, AGENT}:
-                        topic, number, offset, agent = (
-                            (named[each] or b"").decode()
-                            for each in (TOPIC, PARTITION, OFFSET, AGENT)
-                        )
-                        at = left_out.setdefault(Partition(topic, int(number)), {})
-                        name = self._succession.names.get(agent, agent)
-                        at.setdefault(int(offset), set()).add(name)
-            self._letters = {each: reader.position(each) for each in positions}
-
-    async def _look_at_other(self, role: Role) -> None:
-        """Find out what the other version has closed, read and given up."""
-        succession, counts = self._succession, self._parts.partition_counts
-        notes = await self._notes_of(role.other).read_notes()
-        begun = begun_in(notes)
-        succession.names = names_of(begun, str(self._parts.app.conf.id), succession.begun)
-        if reports := reports_in(notes):
-            succession.closed = closed_in(reports.values(), succession.names)
-        names = counts.keys() - self._parts.repartition_topics
-        asked = [each for name in names for each in _numbers(name, counts[name])]
-        if self._offsets is None:
-            self._offsets = self._parts.clients.makers.offsets(self._parts.clients.config)
-        found = await self._offsets.committed(role.other, asked, Stability.LATEST, OFFSETS_S_MAX)
-        if role.stage is Stage.FOLLOWS:
-            await self._look_at_letters(role.other)  # before records are read that are named there
-        read = {partition.topic for partition, at in found.items() if at.offset is not None}
-        succession.limits = {
-            partition: at.offset or 0
-            for partition, at in found.items()
-            if partition.topic in read or not read
-        }
-        succession.between = succession.begun.sends & names - read
-        succession.own = succession.between - begun.sends
-
-    def _notes_of(self, other: str) -> Positions:
-        if self._other is None or self._other.topic != positions_topic(other):
-            self._other = Positions(other, self._parts.clients, self._parts.declarations)
-        return self._other
 
     def _hear(self, role: Role) -> None:
         """Go by a role from the next epoch on."""
@@ -327,6 +320,14 @@ class SuccessionWatch:
                 role=role.stage.value,
                 other=role.other,
                 meaning=_MEANING[role.stage],
+            )
+        if (before, role.stage) in _CANCELLED and not is_start:
+            log.warning(
+                LogEvent.CUTOVER_CANCELLED,
+                other=role.other,
+                waiting_for=succession.waiting_for,
+                meaning="the version that was active before the cutover is active again, and no "
+                "data is lost or duplicated",
             )
         if parts.is_guest and parts.ended is None:
             # Views promise what they answer, and nothing of it would happen.
@@ -349,7 +350,3 @@ def _silent(app_id: str, role: Role) -> ApplicationEnded | None:
         f"discarded. Nothing was sent. Route requests to the web servers of {role.other}. See "
         "app/docs/blue-green.md."
     )
-
-
-def _numbers(topic: str, count: int) -> list[Partition]:
-    return [Partition(topic, number) for number in range(count)]

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from onceflow.decisions.copartition import tasks as tasks_of
 from onceflow.decisions.crash_points import CrashPoint
@@ -36,7 +36,7 @@ from onceflow.observe import catalogue
 from onceflow.observe.events import LogEvent
 from onceflow.observe.health import TaskState, WorkerState, task_name
 from onceflow.observe.logs import EventLogger
-from onceflow.state.restore import KeyLayout, RestoreLoader
+from onceflow.state.restore import RestoreLoader
 from onceflow.state.task_store import Changes, TaskStore
 
 if TYPE_CHECKING:
@@ -49,10 +49,6 @@ if TYPE_CHECKING:
     from onceflow.engine.stores.stores import Lives, Stores
 
 log = EventLogger(__name__)
-
-
-_LASTING: Final = frozenset({KeyLayout.PLAIN, KeyLayout.SETS})
-"""Tables whose rows do not expire. Stock Faust lets the topic's retention delete old windows."""
 
 
 class _Restoring(NamedTuple):
@@ -153,10 +149,21 @@ class Tasks:
         return [
             table
             for table in self._followers(partition)
+            if table.name not in self._context.succession.frozen
             # A table without any row is new, or its changelog was deleted.
             if not store.changelog_position(table.name)
             or (complete is not None and table.name not in complete)
         ]
+
+    def reopen(self, names: Collection[str], numbers: Collection[int] | None = None) -> None:
+        """Discard what some tables have cached of their partitions, as a takeover does."""
+        for task, store in self._stores():
+            number = task.id.number
+            for name, table in self._tables(task.id).items():
+                if name in names and number in table.parts and (not numbers or number in numbers):
+                    table.close_part(number)
+                    table.open_part(number, store)
+        self._replicas.partitions_changed()
 
     def store(self, task: TaskId) -> TaskStore | None:
         """Return the open store of a task; None if it is not here, or has no tables."""
@@ -239,7 +246,7 @@ class Tasks:
             position = each.store.changelog_position(each.table)
             positions[partition] = LOG_START if position is None else position
             begin = max(position or 0, marks[partition].low)
-            if begin > (position or 0) and self._tables(each.task)[each.table].layout in _LASTING:
+            if begin > (position or 0) and self._tables(each.task)[each.table].layout.is_lasting:
                 cut[each.table] = partition.topic
             self._context.board.restoring(
                 task_name(each.task), each.table, marks[partition].high - begin

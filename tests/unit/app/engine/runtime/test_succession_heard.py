@@ -33,7 +33,7 @@ async def test_a_role_counts_once_the_other_version_was_looked_at(monkeypatch, s
     async def read_notes():
         return dict([role_note(role)])
 
-    async def look_at_other(_):
+    async def refresh(*_):
         assert succession.heard == RESTS, "it could read or close too much"
         looks.append(role)
         if len(looks) == 1:
@@ -41,7 +41,9 @@ async def test_a_role_counts_once_the_other_version_was_looked_at(monkeypatch, s
 
     runtime.clients._admin = SimpleNamespace(end_offsets=end_offsets)
     monkeypatch.setattr(runtime.positions, "read_notes", read_notes)
-    monkeypatch.setattr(watch, "_look_at_other", look_at_other)
+    monkeypatch.setattr(watch._other.positions_of("shop"), "read_notes", read_notes)
+    monkeypatch.setattr(watch._other, "refresh", refresh)
+    watch._claims = 1
     with pytest.raises(Unreachable):
         await watch.look()
     await watch.look()
@@ -77,7 +79,9 @@ async def test_an_old_version_leaves_the_input_that_no_agent_has_begun(tmp_path)
         runtime.succession.heard = Role(Stage.FINISHES, "shop-v2", 1)
         goes_on.set()
         await driver._end_epoch()
-        await until(lambda: runtime.inbox.is_open and runtime.epochs.work.is_done())
+        undelivered = ["the delivery of output to topics and sinks"]
+        work = runtime.epochs.work
+        await until(lambda: runtime.inbox.is_open and work.unfinished() == undelivered)
         committed = runtime.inbox.machine.committed_offsets[Partition("clicks", 0)]
         assert committed == len(counted) < 100
         runtime.succession.heard = ALONE
