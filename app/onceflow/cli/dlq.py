@@ -44,7 +44,8 @@ app = typer.Typer(
     "records that failed permanently. See app/docs/error-handling.md.",
     no_args_is_help=True,
     epilog="Exit codes: 0 ok, 1 a dead-letter record was not found or cannot be replayed, 2 usage "
-    "or configuration error, 3 Kafka is not reachable, 4 fenced by another 'dlq replay'.",
+    "or configuration error, 3 Kafka is not reachable, 4 fenced by another 'dlq replay', or a "
+    "cutover is in progress.",
 )
 
 
@@ -76,8 +77,8 @@ class Chosen:
         typer.Option(
             "--of",
             metavar="ID",
-            help="After a blue/green upgrade, use the dead-letter queue of the previous version "
-            "(its application id). The current version skipped these records.",
+            help="After a blue/green upgrade, use the dead-letter queue of another version (its "
+            "application id). Replayed records go to the version that is active.",
         ),
     ] = None
 
@@ -150,7 +151,11 @@ def list_letters(
             total += 1
             kept.append(letter)
     notes = box.notes()
-    letters = [summary_of(letter, notes.get(letter.place)) for letter in kept]
+    letters = [
+        summary_of(letter, notes.get(letter.place))
+        | ({"standing": "reprocessed"} if box.is_obsolete(letter) else {})
+        for letter in kept
+    ]
     document = {"topic": box.topic, "letters": letters, "total": total}
     print_result(document, output, print_letters)
     if total > len(kept):
@@ -245,6 +250,7 @@ def replay(
     from onceflow.operate.dead_letters import Replayed, find_late
     from onceflow.operate.dead_letters_replay import (
         Readiness,
+        cutover_in_progress,
         ensure_notes,
         oldest_ages_ms,
         replay_letters,
@@ -255,6 +261,8 @@ def replay(
     _check_time(chosen.time_ms)
     found = operated_app(app_path, broker)
     box = _box_of(found, chosen.of)
+    if execute and box.routing is not None and box.routing.family.is_cutting_over:
+        raise cutover_in_progress(box.routing.family.active)
     plan, is_cut = _plan(found, box, chosen, named, limit)
     ready = [each.letter for each in plan if each.standing is Readiness.READY]
     late = asyncio.run(find_late(found, ready, chosen.time_ms))
@@ -307,12 +315,18 @@ def _plan(
     from onceflow.engine.runtime.topology import without_reader
     from onceflow.operate.dead_letters_replay import original_of, partition_counts, plan_replay
 
-    notes = box.notes()
-    # Letters that were sent back do not count, so that the next run takes the rest.
+    notes, routing = box.notes(), box.shared
+
+    def is_meant(letter: Letter) -> bool:
+        if named:
+            return letter.place in named
+        # Letters that are dealt with do not count, so that the next run takes the rest.
+        return letter.place not in notes and not box.is_obsolete(letter)
+
     matching = (
-        letter
+        letter if routing is None else routing.redirected(letter)
         for letter in _letters(box, None)
-        if chosen.takes(letter) and (letter.place in named if named else letter.place not in notes)
+        if chosen.takes(letter) and is_meant(letter)
     )
     meant = list(islice(matching, limit + 1))
     is_cut = len(meant) > limit
@@ -320,7 +334,12 @@ def _plan(
     counts = asyncio.run(partition_counts(box.config, meant))
     unread = without_reader(runtime_of(found), counts)
     plan = plan_replay(
-        meant, notes, counts, lambda letter: original_of(box.config, letter) is not None, unread
+        meant,
+        notes,
+        counts,
+        lambda letter: original_of(box.config, letter) is not None,
+        unread,
+        box,
     )
     return plan, is_cut
 

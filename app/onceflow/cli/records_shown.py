@@ -90,7 +90,7 @@ def summary_of(letter: Letter, note: Replayed | None) -> dict[str, Any]:
         "error": letter.error,
         "size_bytes": letter.size_bytes,
         "is_whole": letter.is_whole,
-        "replayed": None if note is None else note._asdict(),
+        "replayed": None if note is None else {"unix_ms": note.unix_ms, "by": note.by},
     }
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib import import_module
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -124,9 +124,11 @@ def rescale(
     Example: onceflow rescale shop:app orders=32 --execute
     """
     from onceflow.decisions.rescale import Stage
+    from onceflow.engine.runtime.runtime import runtime_of
     from onceflow.operate.rescale import plan_rescale, refuse_rescale
     from onceflow.operate.rescale_doing import do_rescale, look_at
     from onceflow.operate.reset_doing import end_earlier_reset
+    from onceflow.operate.upgrade.lineage import copy_obstacles
 
     wish = growing.wish(topic)
     reach = Reach(endpoints=growing.endpoints, timeout_s=growing.timeout_s)
@@ -135,6 +137,8 @@ def rescale(
         end_earlier_reset(found)
     facts = asyncio.run(look_at(found, wish, in_doubt, named, say))
     plan = plan_rescale(found.conf.id, wish, facts)
+    copies = asyncio.run(copy_obstacles(runtime_of(found), has_same_layout=False))
+    plan = replace(plan, refusals=[*plan.refusals, *copies])
     if execute:
         refuse_rescale(plan)
     moved = do_rescale(found, plan, facts, named, say) if execute else None

@@ -135,23 +135,31 @@ def reset(
 
     Example: onceflow reset shop:app --to earliest --execute
     """
-    from onceflow.operate.dead_letters import open_letter_box, sent_back
+    from onceflow.engine.runtime.runtime import runtime_of
+    from onceflow.operate.progress import counted
     from onceflow.operate.reset import plan_reset, refuse, refuse_doubles
     from onceflow.operate.reset_doing import do_reset, end_earlier_reset, look
+    from onceflow.operate.upgrade.dead_letters import with_lineage
 
     wish = begin.wish()
     reach = Reach(endpoints=begin.endpoints, timeout_s=begin.timeout_s)
     found, in_doubt = stopped_app(app_path, broker, reach)
     if execute:
         end_earlier_reset(found)
-    plan = plan_reset(found.conf.id, wish, asyncio.run(look(found, wish, in_doubt)))
+    state = asyncio.run(look(found, wish, in_doubt))
+    plan = plan_reset(found.conf.id, wish, state)
+    plan, replayed = asyncio.run(with_lineage(runtime_of(found), plan, state))
     if not begin.sent_back_skipped:
-        origins = sent_back(asyncio.run(open_letter_box(found)))
-        plan = refuse_doubles(plan, [(Partition(o.topic, o.partition), o.offset) for o in origins])
+        plan = refuse_doubles(plan, replayed)
     if execute:
         refuse(plan)
     for line in said_of_again(plan.again):
         say(line)
+    if plan.obsolete_letters:
+        say(
+            f"{counted(plan.obsolete_letters, 'dead-letter record')} can no longer be replayed "
+            "after the reset, because the original input is processed again."
+        )
     emptied = do_reset(found, plan, say) if execute else None
     print_result(document_of(plan, emptied), output, partial(print_plan, is_each=is_each))
     if execute:

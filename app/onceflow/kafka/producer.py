@@ -31,6 +31,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from enum import Enum
+from functools import partial
 from itertools import repeat, starmap
 from operator import length_hint
 from typing import Any, Final, NamedTuple, Self
@@ -717,6 +718,22 @@ class ToolWriter:
                 undo.pop_all()
         return ended
 
+    def deliver(self, records: Iterable[Outgoing]) -> list[int]:
+        """Add records to the open transaction, and return their offsets once Kafka has them.
+
+        Only while `write` iterates over its records. A failed delivery makes that call fail.
+        """
+        offsets: list[int] = []
+
+        def delivered(index: int, _error: KafkaError | None, message: Message) -> None:
+            offsets[index] = message.offset() or 0
+
+        for index, record in enumerate(records):
+            offsets.append(-1)
+            self._produce(record, partial(delivered, index))
+        self._held.flush(FLUSH_S_MAX)
+        return offsets
+
     def _taken_over(self) -> DataAtRisk:
         return DataAtRisk(
             f"Another command with the transactional id {self._id} has fenced this one and is "
@@ -730,7 +747,11 @@ class ToolWriter:
             raise RuntimeError("the writer has no producer; take over the transactional id first")
         return self._producer
 
-    def _produce(self, record: Outgoing) -> None:
+    def _produce(
+        self,
+        record: Outgoing,
+        on_delivery: Callable[[KafkaError | None, Message], None] | None = None,
+    ) -> None:
         producer = self._held
         while True:
             try:
@@ -741,6 +762,7 @@ class ToolWriter:
                     record.number,
                     record.timestamp_ms,
                     record.headers,
+                    on_delivery,
                 )
             except ProducerFull:
                 producer.poll(_ROOM_S)

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import closing
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, NamedTuple
@@ -32,20 +31,21 @@ from onceflow.decisions.sessions import SessionWindows
 from onceflow.engine.clients.context import dead_letter_topic
 from onceflow.engine.records import dead_letters as named
 from onceflow.engine.records.topic_time import TopicTime, take_times
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import Runtime, runtime_of
 from onceflow.engine.runtime.topology import Edge, EdgeKind, reached, topology_of
 from onceflow.engine.tables.aggregate import WindowedAggregate
 from onceflow.engine.tables.timers import Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition, is_same_topic
-from onceflow.kafka.admin import Admin
 from onceflow.kafka.changelog import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import Committed
 from onceflow.kafka.records import Headers, Run
 from onceflow.limits import ADMIN_S_MAX, OFFSETS_S_MAX
+from onceflow.operate.dead_letters_routing import Routing
 from onceflow.operate.lag import asking, read_decided, read_marker
+from onceflow.operate.upgrade.lineage import Family, family_of
 
 
 def notes_topic(dead_letters: str) -> str:
@@ -165,15 +165,19 @@ def source_of(letter: Letter) -> Partition | None:
 
 
 class Replayed(NamedTuple):
-    """Note about a letter that was sent back: when, and by whom."""
+    """Note about a letter that was sent back: when, and by whom.
+
+    ``offset`` is that of the copy; it is recorded only if the application has several versions.
+    """
 
     unix_ms: int
     by: str
+    offset: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class LetterBox:
-    """The dead letters of an application."""
+    """The dead letters of an application; ``app_id`` is the version whose code is at hand."""
 
     app_id: str
     config: ClientConfig
@@ -182,6 +186,19 @@ class LetterBox:
     partition_count: int
     replayed_topic: str
     has_notes: bool
+    routing: Routing | None = None
+
+    @property
+    def shared(self) -> Routing | None:
+        """The routing, if the application has several versions."""
+        return self.routing if self.routing is not None and self.routing.is_shared else None
+
+    def is_obsolete(self, letter: Letter) -> bool:
+        """Return whether a reset has made the application process the original record again."""
+        routing = self.routing
+        if routing is None or not letter.agent:
+            return False
+        return routing.obsolete.has(routing.owner, self.topic_id or "", letter.place)
 
     def letters(self, start: LetterId | None, tell: Callable[[int, int], None]) -> Iterator[Letter]:
         """Yield letters, ordered by partition and offset. Blocks.
@@ -215,7 +232,8 @@ class LetterBox:
                     topic_id, number, offset = orjson.loads(key or b"[null,0,0]")
                     if value is not None and is_same_topic(topic_id, self.topic_id or ""):
                         note = orjson.loads(value)
-                        found[LetterId(number, offset)] = Replayed(note["unix_ms"], note["by"])
+                        replay = Replayed(note["unix_ms"], note["by"], note.get("offset"))
+                        found[LetterId(number, offset)] = replay
         return found
 
     def note_key(self, place: LetterId) -> bytes:
@@ -223,39 +241,34 @@ class LetterBox:
 
 
 async def open_letter_box(app: Any, version: str | None = None) -> LetterBox:
-    """Find the dead letters of an application, or of the ``version`` that it follows."""
+    """Find the dead letters of an application, or of another ``version`` of it."""
     runtime = runtime_of(app)
-    topic = dead_letter_topic(version or app.conf.id)
+    family = await family_of(runtime, version or "")
+    return await letter_box_of(runtime, family, version or app.conf.id)
+
+
+async def letter_box_of(runtime: Runtime, family: Family, version: str) -> LetterBox:
+    """Find the dead letters of one of the versions of an application."""
+    topic = dead_letter_topic(version)
     replayed_topic = notes_topic(topic)
-    with closing(Admin(runtime.clients.config)) as admin:
-        found = await admin.topics([topic, replayed_topic])
+    found = await runtime.clients.admin.topics([topic, replayed_topic])
     letters = found.get(topic)
     return LetterBox(
-        app.conf.id,
+        runtime.app.conf.id,
         runtime.clients.config,
         topic,
         None if letters is None else letters.topic_id,
         0 if letters is None else letters.partition_count,
         replayed_topic,
         replayed_topic in found,
+        Routing(family, version),
     )
-
-
-def sent_back(box: LetterBox) -> list[Origin]:
-    """Return the places of the records that were sent back. Blocks."""
-    notes = box.notes()
-    letters = box.letters(None, _tell_nobody) if notes else ()
-    return [each.origin for each in letters if each.place in notes and each.origin is not None]
 
 
 def count_left(box: LetterBox) -> int:
     """Return how many letters were not sent back. Blocks."""
     notes = box.notes()
-    return sum([each.place not in notes for each in box.letters(None, _tell_nobody)])
-
-
-def _tell_nobody(_read: int, _left: int) -> None:
-    """Show no progress."""
+    return sum([each.place not in notes for each in box.letters(None, lambda _read, _left: None)])
 
 
 class Fate(StrEnum):

@@ -25,8 +25,10 @@ from typing import Any, NamedTuple
 
 import orjson
 
+from onceflow.decisions.succession import Stage
 from onceflow.engine.adapter.faust_settings import replication_factor
 from onceflow.engine.clients.clients import transactional_id
+from onceflow.engine.clients.succession import role_in
 from onceflow.engine.clients.topics import oldest_ms_of
 from onceflow.engine.records.caused_times import HeaderTime, resent, without_time
 from onceflow.engine.records.dead_letters import READERS, addressed
@@ -38,6 +40,8 @@ from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.producer import Outgoing, ToolWriter
 from onceflow.limits import REPLAY_BYTES_MAX, REPLAY_LETTERS_MAX
 from onceflow.operate.dead_letters import Letter, LetterBox, LetterId, Replayed, source_of
+from onceflow.operate.lag import read_positions
+from onceflow.operate.upgrade.lineage import Family
 
 REPLAY_HEADER = "onceflow-replay-of"
 """Header of a record that was sent back. It names the letter: ``topic/partition/offset``."""
@@ -57,6 +61,10 @@ class Readiness(StrEnum):
     """The topic lies between parts of the application, whose names have changed since."""
     RECORD_GONE = "record_gone"
     """The record was too large for a letter, and its topic no longer has it."""
+    REPROCESSED = "reprocessed"
+    """A reset has made the application process the original record again."""
+    SHADOW_MODE = "shadow_mode"
+    """It failed in the shadow mode of a version that is now active, and has had its output."""
 
 
 class Planned(NamedTuple):
@@ -72,11 +80,13 @@ def plan_replay(
     partition_counts: Mapping[str, int],
     still_there: Callable[[Letter], bool],
     unread: Collection[str] = (),
+    box: LetterBox | None = None,
 ) -> list[Planned]:
     """Decide which of the selected letters can be sent back.
 
     ``still_there`` returns whether the topic still has the record of a letter. It is called only
     for letters that are not whole. ``unread`` are topics that no part of the application reads.
+    ``box`` knows what resets and other versions mean for the letters.
     """
 
     def standing_of(letter: Letter) -> Readiness:
@@ -87,13 +97,30 @@ def plan_replay(
             return Readiness.NO_ORIGIN
         if source.number >= partition_counts.get(source.topic, 0):
             return Readiness.NO_PARTITION
-        if source.topic in unread:
-            return Readiness.NO_READER
+        if (obstacle := _obstacle(box, letter, source.topic, unread)) is not None:
+            return obstacle
         if not letter.is_whole and not still_there(letter):
             return Readiness.RECORD_GONE
         return Readiness.READY
 
     return [Planned(letter, standing_of(letter)) for letter in letters]
+
+
+def _obstacle(
+    box: LetterBox | None, letter: Letter, topic: str, unread: Collection[str]
+) -> Readiness | None:
+    """Return why a copy of a record would count twice, or not at all."""
+    is_read = topic not in unread
+    if box is not None and box.is_obsolete(letter):
+        return Readiness.REPROCESSED
+    if box is not None and (routing := box.shared) is not None:
+        if routing.is_too_late(letter):
+            return Readiness.SHADOW_MODE
+        # ``unread`` is known only for the version whose code is at hand.
+        is_at_hand = routing.recipient(letter) == box.app_id
+        if not is_at_hand or routing.owner != box.app_id:
+            is_read = routing.is_read(letter, topic) and (is_read or not is_at_hand)
+    return None if is_read else Readiness.NO_READER
 
 
 async def partition_counts(config: ClientConfig, letters: Iterable[Letter]) -> dict[str, int]:
@@ -175,9 +202,11 @@ def replay_letters(
     Raises:
         OutcomeUnknown, Unreachable: run it again. Letters that were sent have notes.
         SerializationError: a record is too large to send.
+        DataAtRisk: a cutover has begun since the plan was made.
     """
     left, sent = letters, 0
-    with ToolWriter(box.config, transactional_id(box.app_id, "dead-letter-replay")) as writer:
+    owner = box.app_id if box.routing is None else box.routing.owner
+    with ToolWriter(box.config, replay_id(owner)) as writer:
         while left:
             if not writer.holds_id:
                 writer.take_over()
@@ -186,12 +215,57 @@ def replay_letters(
                 left = [each for each in left if each.place not in notes]
                 continue
             batch = batch_of(left)
-            records = list(_records_of(box, batch, note, time_ms, oldest_ms or {}))
-            writer.write(records)
-            sent += len(records) // 2
+            copies = dict(_copies_of(box, batch, time_ms, oldest_ms or {}))
+            if box.shared is None:
+                writer.write([*copies.values(), *(_note_of(box, each, note) for each in copies)])
+            else:
+                _write_between_cutovers(writer, box, box.shared.family, copies, note)
+            sent += len(copies)
             left = left[len(batch) :]
             tell(sent, len(left))
     return sent
+
+
+def replay_id(owner: str) -> str:
+    """Return the transactional id of all replays from the dead-letter queue of one version."""
+    return transactional_id(owner, "dead-letter-replay")
+
+
+def _write_between_cutovers(
+    writer: ToolWriter,
+    box: LetterBox,
+    family: Family,
+    copies: Mapping[LetterId, Outgoing],
+    note: Replayed,
+) -> None:
+    """Commit copies and their notes, unless the active version has changed or is draining.
+
+    The role is checked when the copies are in their topics. A later cutover therefore sees them,
+    and does not leave them behind in a repartition topic.
+    """
+
+    def notes() -> Iterator[Outgoing]:
+        offsets = writer.deliver(copies.values())
+        if role_in(read_positions(box.config, family.active)).stage is not Stage.SPEAKS:
+            writer.take_over()  # This aborts the transaction, which would hold consumers back.
+            raise cutover_in_progress(family.active)
+        for place, offset in zip(copies, offsets, strict=True):
+            yield _note_of(box, place, note._replace(offset=offset))
+
+    writer.write(notes())
+
+
+def cutover_in_progress(active: str) -> DataAtRisk:
+    return DataAtRisk(
+        f"{active} is handing over to another version, so it is not known which version would "
+        "process the records. No further records were replayed. Run the command again after the "
+        "cutover. See app/docs/blue-green.md."
+    )
+
+
+def _note_of(box: LetterBox, place: LetterId, note: Replayed) -> Outgoing:
+    fields = {name: value for name, value in note._asdict().items() if value is not None}
+    return Outgoing(box.replayed_topic, 0, box.note_key(place), orjson.dumps(fields))
 
 
 def batch_of(letters: Sequence[Letter]) -> Sequence[Letter]:
@@ -206,14 +280,12 @@ def _sent_bytes(letter: Letter) -> int:
     return letter.size_bytes if letter.is_whole else REPLAY_BYTES_MAX
 
 
-def _records_of(
+def _copies_of(
     box: LetterBox,
     batch: Iterable[Letter],
-    note: Replayed,
     time_ms: int | None,
     oldest_ms: Mapping[str, int | None],
-) -> Iterator[Outgoing]:
-    noted = orjson.dumps(note._asdict())
+) -> Iterator[tuple[LetterId, Outgoing]]:
     for letter in batch:
         original = original_of(box.config, letter)
         if original is None:
@@ -229,6 +301,8 @@ def _records_of(
         headers.append((REPLAY_HEADER, tag))
         if letter.readers is not None:
             headers.append((READERS, letter.readers.encode()))
-        headers = addressed(box.app_id, topic, headers)
-        yield original._replace(headers=headers, timestamp_ms=at_ms)
-        yield Outgoing(box.replayed_topic, 0, box.note_key(letter.place), noted)
+        if (routing := box.shared) is None:
+            headers = addressed(box.app_id, topic, headers)
+        else:
+            headers = addressed(routing.address(letter), topic, headers, routing.owner)
+        yield letter.place, original._replace(headers=headers, timestamp_ms=at_ms)

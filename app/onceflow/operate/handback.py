@@ -27,6 +27,7 @@ from onceflow.ids import Partition
 from onceflow.kafka.admin import describe_group
 from onceflow.kafka.changelog import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig, Isolation
+from onceflow.operate.upgrade.lineage import copy_obstacles
 from onceflow.state.restore import KeyLayout
 from onceflow.state.set_rows import ADD, DISCARD, fold_operations, operation_key, split_row
 
@@ -51,6 +52,11 @@ async def hand_back(app: Any) -> list[HandedBack]:
             f"{len(group.members)}). Nothing was changed, because their next transaction would "
             "make the changelogs unreadable for Faust again. Stop all workers, and run the command "
             "again."
+        )
+    if obstacles := await copy_obstacles(runtime):
+        raise ConfigError(
+            f"{app.conf.id} cannot be handed back to Faust yet: {'; '.join(obstacles)}. Nothing "
+            "was changed. See app/docs/blue-green.md."
         )
     done: list[HandedBack] = []
     sources = {source.changelog_topic_name: source for source in runtime.sources()}

@@ -190,6 +190,9 @@ class ResetPlan:
         topic_ids: as in ``PresentState``.
         again: topics and sinks that get results twice.
         known_topics, has_past: as in ``PresentState``.
+        notes: further records for the offset backup topic, as key and value.
+        obsolete_letters: how many dead letters can no longer be replayed, because their original
+            records are processed again.
     """
 
     app_id: str
@@ -205,6 +208,8 @@ class ResetPlan:
     again: Again
     known_topics: frozenset[str] = frozenset()
     has_past: bool = False
+    notes: Sequence[tuple[bytes, bytes | None]] = ()
+    obsolete_letters: int = 0
 
 
 def plan_reset(app_id: str, wish: ResetWish, found: PresentState) -> ResetPlan:

@@ -245,7 +245,10 @@ def _empty_changelogs(app: Any, plan: ResetPlan, guard: Guard, tell: Tell) -> di
             )
         if not writer.holds_id:
             take_over(writer, guard)
-        writer.write(new_positions(plan, lambda partition: plan.stays[partition].marker))
+        positions = new_positions(plan, lambda partition: plan.stays[partition].marker)
+        # Without topic ids, the application has no offset backup topic.
+        notes = plan.notes if plan.topic_ids else ()
+        writer.write([*positions, *(Outgoing(positions_topic(plan.app_id), 0, *n) for n in notes)])
     return emptied
 
 

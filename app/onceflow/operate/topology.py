@@ -190,7 +190,10 @@ def _rights_on(topic: TopicNode, operations_of: _Needs) -> Iterator[Right]:
 
 
 def _rights_beside(own: str, old: str) -> Iterator[Right]:
-    """Yield the rights with which a new version follows an old one, and takes over from it."""
+    """Yield the rights with which a new version follows an old one, and takes over from it.
+
+    The old version's code is not at hand, so its tables are covered by a prefix.
+    """
     kind, literal = ResourceType.TOPIC, Pattern.LITERAL
     every = ("DESCRIBE", "READ", "WRITE")
     yield Right(
@@ -202,6 +205,11 @@ def _rights_beside(own: str, old: str) -> Iterator[Right]:
     )
     why = f"blue/green upgrade: dead-letter records of {old}"
     yield Right(kind, dead_letter_topic(old), literal, ("DESCRIBE", "READ"), why)
+    why = (
+        f"blue/green upgrade: changelogs of {old}. For a rollback, the workers of {old} need the "
+        f"same ACL on {own}-, and DESCRIBE on the group {own}"
+    )
+    yield Right(kind, f"{old}-", Pattern.PREFIXED, ("DESCRIBE", "DESCRIBE_CONFIGS", "READ"), why)
     yield Right(
         ResourceType.GROUP,
         old,
@@ -209,8 +217,15 @@ def _rights_beside(own: str, old: str) -> Iterator[Right]:
         ("DESCRIBE",),
         f"blue/green upgrade: committed offsets of {old}",
     )
-    shared, why = roles_id(own, old), "blue/green upgrade: cutover and rollback"
-    yield Right(ResourceType.TRANSACTIONAL_ID, shared, literal, ("DESCRIBE", "WRITE"), why)
+    ids, writing = ResourceType.TRANSACTIONAL_ID, ("DESCRIBE", "WRITE")
+    for version in (old, own):
+        yield Right(
+            ids, roles_id(version), literal, writing, "blue/green upgrade: cutover and rollback"
+        )
+    commands, why = NeededBy.COMMANDS, f"'onceflow upgrade finish' and 'dlq replay --of {old}'"
+    yield Right(kind, f"{old}-", Pattern.PREFIXED, ("CREATE", "DELETE", "WRITE"), why, commands)
+    yield Right(ResourceType.GROUP, old, literal, ("DELETE",), why, commands)
+    yield Right(ids, transactional_id(old, ""), Pattern.PREFIXED, writing, why, commands)
 
 
 def with_prefixes(resources: Resources) -> Resources:

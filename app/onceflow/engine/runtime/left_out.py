@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import closing
+from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from onceflow.decisions.marker import KeptPosition
 from onceflow.engine.clients.context import Context, dead_letter_topic, positions_topic
@@ -29,6 +30,9 @@ from onceflow.kafka.records import Run
 if TYPE_CHECKING:
     from onceflow.engine.clients.clients import Clients
 
+NotesReader: TypeAlias = Callable[[str], Awaitable[Notes]]
+"""Returns the offset backup topic of a version; empty if it does not exist."""
+
 
 class Relative(NamedTuple):
     """A version of the lineage; its ``notes`` are empty if its topics were deleted."""
@@ -37,8 +41,7 @@ class Relative(NamedTuple):
     notes: Notes
 
 
-async def notes_of(clients: Clients, version: str) -> Notes:
-    """Return the offset backup topic of a version; empty if it does not exist."""
+async def _notes_of(clients: Clients, version: str) -> Notes:
     topic, notes = positions_topic(version), dict[Partition, KeptPosition]()
     if topic in await clients.admin.topics([topic]):
         start = {Partition(topic, 0): LOG_START}
@@ -72,7 +75,7 @@ def recall_lineage(context: Context, notes: Notes) -> None:
 
 
 async def lineage_of(
-    clients: Clients, version: str, notes: Notes, renamed: AgentNames
+    read: NotesReader, version: str, notes: Notes, renamed: AgentNames
 ) -> dict[str, Relative]:
     """Return a version and all that were active before it, the most recent ones first.
 
@@ -87,7 +90,7 @@ async def lineage_of(
             agents = {old: later.agents.get(new, new) for old, new in former[name].items()}
             if not agents.keys() - begun.renamed.values():  # Its other agents are unknown.
                 agents = {old: new for old, new in later.agents.items() if old != new} | agents
-            found[name] = Relative(agents, await notes_of(clients, name))
+            found[name] = Relative(agents, await read(name))
             waiting.append(name)
     return found
 
@@ -162,14 +165,15 @@ class LeftOutRecords:
     async def _load(self, other: str, other_notes: Notes) -> DeadLetterReader:
         """Read what the versions that are no longer active have left."""
         clients, succession = self._clients, self._succession
-        relatives = await lineage_of(clients, other, other_notes, succession.names)
+        read = partial(_notes_of, clients)
+        relatives = await lineage_of(read, other, other_notes, succession.names)
         failures: list[Failure] = []
         inherited: dict[Partition, KeptPosition] = {}
         for name in [each for each in relatives if each != other]:
             failures += await DeadLetterReader(clients, name).read_on()
             inherited |= bequest_in(relatives[name].notes)
         if len(relatives) > 1:  # One of them may have been retired since the notes were read.
-            inherited |= bequest_in(await notes_of(clients, other))
+            inherited |= bequest_in(await read(other))
         succession.lineage.learn({name: each.agents for name, each in relatives.items()})
         self._failures, self._inherited, self._lasting = failures, inherited, None
         return DeadLetterReader(clients, other)

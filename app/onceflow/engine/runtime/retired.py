@@ -36,18 +36,32 @@ def check_not_retired(app_id: str, notes: Notes) -> None:
         )
 
 
+async def namesakes(parts: Parts) -> list[str]:
+    """Return the other applications whose ids differ only in the version, as far as ACLs allow."""
+    own, topics = str(parts.app.conf.id), set[str]()
+    with suppress(ConfigError):
+        topics = {each.topic for each in await parts.clients.admin.partitions()}
+    ids = {
+        each.removesuffix(POSITIONS_SUFFIX) for each in topics if each.endswith(POSITIONS_SUFFIX)
+    }
+    return sorted(each for each in ids - {own} if base_name(each) == base_name(own))
+
+
+async def settled_notes(parts: Parts, version: str) -> Notes:
+    """Return the notes of a version without waiting for open transactions; empty if it has none."""
+    positions = Positions(version, parts.clients, parts.declarations)
+    exists = await parts.clients.admin.topics([positions.topic])
+    return await positions.read_ended_notes() if exists else {}
+
+
 async def refuse_retired(parts: Parts) -> None:
     """Check an application id that has no offset backup topic against its other versions.
 
     Raises:
         ConfigError: the id is retired; exit 2.
     """
-    own, topics = str(parts.app.conf.id), set[str]()
-    with suppress(ConfigError):  # The ACLs need not cover other applications.
-        topics = {each.topic for each in await parts.clients.admin.partitions()}
-    versions = [t.removesuffix(POSITIONS_SUFFIX) for t in topics if t.endswith(POSITIONS_SUFFIX)]
-    for version in sorted(each for each in versions if base_name(each) == base_name(own)):
+    for version in sorted({*await namesakes(parts), parts.settings.predecessor} - {""}):
         notes: Notes = {}
-        with suppress(ConfigError):
-            notes = await Positions(version, parts.clients, parts.declarations).read_ended_notes()
-        check_not_retired(own, notes)
+        with suppress(ConfigError):  # The ACLs need not cover other applications.
+            notes = await settled_notes(parts, version)
+        check_not_retired(str(parts.app.conf.id), notes)
