@@ -64,6 +64,7 @@ class Manifest(Struct, frozen=True):
         allows_calls: whether its agents may call external services in shadow mode.
         agents: the names of its agents.
         repartition_topics: the topics that onceflow keeps between its agents.
+        outbox_topics: those of its outbox sinks.
     """
 
     tables: dict[str, TableDefinition] = field(default_factory=dict[str, TableDefinition])
@@ -74,6 +75,7 @@ class Manifest(Struct, frozen=True):
     allows_calls: bool = False
     agents: tuple[str, ...] = ()
     repartition_topics: tuple[str, ...] = ()
+    outbox_topics: tuple[str, ...] = ()
 
 
 class Treatment(StrEnum):

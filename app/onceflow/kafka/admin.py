@@ -30,7 +30,7 @@ from confluent_kafka.admin import (
 
 from onceflow import limits
 from onceflow.environment import env
-from onceflow.errors import ConfigError, TopologyError, Unreachable
+from onceflow.errors import ConfigError, DataAtRisk, TopologyError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.errors import Connection
@@ -260,7 +260,7 @@ class Admin:
             env.sleep(limits.ADMIN_AGAIN_S)
 
     async def delete_topics(self, names: Iterable[str]) -> None:
-        """Delete topics; those that do not exist are fine. For tests and ``reset``."""
+        """Delete topics; those that do not exist are fine."""
         wanted = sorted(names)
         await self.ask("delete topics", lambda client, s: self._delete(client, wanted, s))
 
@@ -436,6 +436,25 @@ expire."""
 async def describe_group(admin: Admin, name: str, timeout_s: float | None = None) -> Group:
     """Describe a consumer group."""
     return await admin.ask(f"describe group {name}", lambda c, s: _describe(c, name, s), timeout_s)
+
+
+async def delete_group(admin: Admin, name: str) -> None:
+    """Delete a consumer group with its offsets; one that does not exist is fine."""
+
+    def delete(client: Any, timeout_s: float) -> None:
+        asked = client.delete_consumer_groups([name], request_timeout=_NEVER_S)
+        try:
+            client.answer(asked[name], timeout_s)
+        except KafkaException as error:
+            if error.args[0].code() == KafkaError.NON_EMPTY_GROUP:
+                raise DataAtRisk(
+                    f"The consumer group {name} has members, and was not deleted. Stop its "
+                    "workers, and run the command again."
+                ) from error
+            if error.args[0].code() != KafkaError.GROUP_ID_NOT_FOUND:
+                raise
+
+    await admin.ask(f"delete group {name}", delete)
 
 
 def _describe(client: Any, name: str, timeout_s: float) -> Group:

@@ -286,6 +286,10 @@ class TwoPhaseSink(Participant):
 
         self._database.call(_Request(effect))
 
+    def delete_bookkeeping(self) -> bool:
+        self._database.call(_Request(self._tables.markers.clear))
+        return True
+
     def close(self) -> None:
         """Do nothing, because the sink keeps no connection between calls."""
 
@@ -363,6 +367,10 @@ class ModelOutboxSink(OutboxSink):
             tables.refused = [each for each in tables.refused if each.place not in places]
 
         self._database.call(_Request(effect))
+
+    def delete_bookkeeping(self) -> bool:
+        self._database.call(_Request(self._tables.progress.clear))
+        return True
 
     def close(self) -> None:
         self._transaction = None

@@ -10,8 +10,10 @@ atomic.
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from errno import EBUSY
 from pathlib import Path
+from shutil import rmtree
 from typing import Final
 
 from onceflow.columns.parquetrows import schema_of
@@ -208,6 +210,18 @@ class Files(Participant):
         """
         with self._being("fenced"):
             self._now_open().branches.raise_marker(incarnation)
+
+    def delete_bookkeeping(self) -> bool:
+        """Write all buffered rows of this scope to files, and delete its directory of markers."""
+        opened = self._now_open()
+        opened.stop()
+        with self._being("cleaned up"):
+            if opened.branches.branches() or not opened.roller.roll_all():
+                raise OSError(EBUSY, "another process is using it")
+            rmtree(root := opened.branches.waiting.parent)
+        with suppress(OSError):  # Another sink may have the same directory.
+            root.parent.rmdir()
+        return True
 
     def close(self) -> None:
         """Write the buffered rows to files, and stop the background thread that rolls files."""

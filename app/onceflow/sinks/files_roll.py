@@ -162,6 +162,15 @@ class Roller:
             due_s = now_s - self._limits.interval_s
             self._roll(self._ours(segments) | {n for n in segments if self._since_s[n] <= due_s})
 
+    def roll_all(self) -> bool:
+        """Make files of the rows of all workers, which must have ended; return if none are left."""
+        with self._lock:
+            self._resume()
+            for name in sorted(entry.name for entry in self._rolling.iterdir()):
+                self._take_over(name)
+            self._roll(_segments_in(self._waiting))
+            return not (_segments_in(self._waiting) or any(self._rolling.iterdir()))
+
     def _resume(self) -> None:
         """Finish the rolls of this worker that an error interrupted."""
         for name in sorted(self._open):

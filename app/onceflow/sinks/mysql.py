@@ -199,6 +199,12 @@ class MySQL(Participant):
 
         self._persist(attempt, incarnation)
 
+    def delete_bookkeeping(self) -> bool:
+        scope, _, markers = self._now_open()
+        ours = f"scope = '{scope.scope}' AND participant = '{self.name}'"
+        self._persist(lambda: self._side.change(f"DELETE FROM {markers} WHERE {ours}"))
+        return True
+
     def close(self) -> None:
         self._work.drop()
         self._side.drop()

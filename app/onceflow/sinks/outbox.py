@@ -251,6 +251,20 @@ class OutboxSink(ABC):
             ParticipantUnavailable: The target is unavailable. The messages may be copied again.
         """
 
+    def delete_bookkeeping(self) -> bool:
+        """Delete the progress rows with this scope and sink name. Implementing this is optional.
+
+        `onceflow upgrade finish` calls it for a version that has no workers and has delivered all
+        rows. It must not touch the rows that the sink has written.
+
+        Returns:
+            True if the rows are deleted. The default returns False.
+
+        Raises:
+            ParticipantUnavailable: The target is unavailable. The rows may remain.
+        """
+        return False
+
     @abstractmethod
     def close(self) -> None:
         """Roll back uncommitted writes and close all connections. This must never raise."""

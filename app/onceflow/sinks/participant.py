@@ -94,8 +94,8 @@ class Participant(ABC):
 
     For each Kafka transaction, the worker calls `prepare`, commits in Kafka, and then calls
     `commit`. After a crash, the next owner of the partitions uses `branches`, `marker_row` and
-    `raise_marker` to finish what was left prepared. A subclass implements every method, and
-    `ParticipantContract` tests the implementation.
+    `raise_marker` to finish what was left prepared. A subclass implements the abstract methods,
+    and `ParticipantContract` tests the implementation.
 
     All methods are blocking, and all except `encode` are called from one thread. `prepare` must
     return within 8 seconds and the other methods within 10 seconds (`PREPARE_S_MAX` and
@@ -224,6 +224,20 @@ class Participant(ABC):
             ParticipantUnavailable: The outcome is unknown, or a prepared transaction of that
                 instance locks the row. The worker finishes that transaction and retries.
         """
+
+    def delete_bookkeeping(self) -> bool:
+        """Delete the marker rows with this scope and sink name. Implementing this is optional.
+
+        `onceflow upgrade finish` calls it for a version that has no workers and no prepared
+        transactions. It must not touch the rows that the sink has written.
+
+        Returns:
+            True if the rows are deleted. The default returns False.
+
+        Raises:
+            ParticipantUnavailable: The system is unavailable. The rows may remain.
+        """
+        return False
 
     @abstractmethod
     def close(self) -> None:

@@ -237,6 +237,12 @@ class SqlOutbox(OutboxSink):
             [self._scope, self.name, *[part for each in messages for part in each.place]],
         )
 
+    def delete_bookkeeping(self) -> bool:
+        for table in (self._progress_table, self._refused_table):
+            statement = f"DELETE FROM {table} WHERE scope = ? AND sink = ?"
+            self._answer(statement, [self._scope, self.name])
+        return True
+
     def _refused(self, why: object, culprit: int | None) -> RowsRefused:
         return RowsRefused(
             f"{self._place} rejected a row for table {self._table}: {why}. No rows of the same "

@@ -20,7 +20,9 @@ from onceflow.decisions.succession import Role, Stage
 from onceflow.decisions.upgrade import Manifest, TableDefinition, source_of
 from onceflow.engine.clients.positions import known_topics
 from onceflow.engine.clients.succession import begun_in
+from onceflow.engine.clients.topics import outbox_topic
 from onceflow.engine.clients.upgrade_notes import Notes, deactivation_in, manifest_in, plan_in
+from onceflow.engine.delivery.participants import sinks_by_name
 from onceflow.engine.runtime.standby_manifest import definitions_of, processors_of
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX
@@ -114,12 +116,14 @@ class StandbyPlanner:
             for name, count in context.partition_counts.items()
             if name in context.repartition_topics
         }
+        outboxes, _ = sinks_by_name(context.app, lambda agent: agent.outbox_sinks)
         self._succession.manifest = replace(
             self._succession.manifest,
             tables=definitions_of(context),
             repartition_counts=counts,
             agents=tuple(sorted(context.app.agents)),
             repartition_topics=tuple(sorted(context.repartition_topics)),
+            outbox_topics=tuple(outbox_topic(self._app_id, name) for name in sorted(outboxes)),
         )
 
     def _manifest_of(self, other: str, notes: Notes) -> Manifest:

@@ -1,0 +1,103 @@
+"""``onceflow upgrade finish``: removes the versions that an upgrade has left behind."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from onceflow.cli.option_groups import ExecuteOption, OutputOption
+from onceflow.cli.printing import print_result, print_text, say
+from onceflow.cli.target import AppPath, BrokerOption, operated_app
+
+if TYPE_CHECKING:
+    from onceflow.operate.upgrade.finish import FinishPlan
+
+
+def finish(
+    app_path: AppPath,
+    *,
+    abandon: Annotated[
+        bool,
+        typer.Option(
+            "--abandon",
+            help="Give up an upgrade before its cutover: remove the new version, which has never "
+            "been active.",
+        ),
+    ] = False,
+    only: Annotated[
+        str,
+        typer.Option(
+            "--only",
+            metavar="ID",
+            help="Remove only the version with this application id.",
+            show_default=False,
+        ),
+    ] = "",
+    accept: Annotated[
+        bool,
+        typer.Option(
+            "--accept",
+            help="Proceed although dead-letter records were not replayed, which deletes them, or "
+            "although a sink cannot be checked.",
+        ),
+    ] = False,
+    execute: ExecuteOption = False,
+    broker: BrokerOption = None,
+    output: OutputOption = "table",
+) -> None:
+    """Delete the internal topics, consumer group and sink bookkeeping of inactive versions.
+
+    Stop their workers first. Afterwards a rollback is no longer possible, and
+    their application ids cannot be used again. Input and output topics are
+    never deleted. Without --execute, the command is a dry run.
+
+    The command changes nothing and exits with code 4 if those workers are
+    running, if their sinks have unfinished work, or if dead-letter records were
+    not replayed. If it is interrupted, run it again.
+
+    Example: onceflow upgrade finish shop:app --execute
+    """
+    from onceflow.engine.runtime.runtime import runtime_of
+    from onceflow.operate.upgrade import finish as finishing
+
+    runtime = runtime_of(operated_app(app_path, broker))
+    options = finishing.FinishOptions(abandon, accept, only)
+    plan = asyncio.run(finishing.plan_finish(runtime, options))
+    if execute:
+        asyncio.run(finishing.finish(runtime, plan, say))
+    print_result(_document_of(plan) | {"is_executed": execute}, output, _print_plan)
+    finishing.refuse_finish(plan)
+    if not plan.removals:
+        say(f"The upgrade is already finished. {plan.active} is the active version.")
+    elif execute:
+        say(f"The upgrade is finished. {plan.active} is the active version.")
+    else:
+        say("Dry run: nothing was changed. Add --execute to apply this plan.")
+
+
+def _document_of(plan: FinishPlan) -> dict[str, Any]:
+    """Return the JSON document of a plan. Its fields are an interface."""
+    return {
+        "active": plan.active,
+        "versions": [asdict(each) for each in plan.removals],
+        "sinks": plan.sinks,
+        "refusals": plan.refusals,
+        "remains": plan.remains,
+    }
+
+
+def _print_plan(document: Mapping[str, Any]) -> None:
+    verb = "deleted" if document["is_executed"] else "to delete"
+    for each in document["versions"]:
+        parts = [f"consumer group {each['version']}"]
+        parts += [f"topic {name}" for name in each["topics"]]
+        parts += [f"bookkeeping in sink {name}" for name in document["sinks"]]
+        if each["dead_letters"]:
+            parts.append(f"dead-letter records that were not replayed: {each['dead_letters']:,}")
+        print_text("\n  ".join([f"{each['version']}, {verb}:", *parts]))
+    if document["remains"]:
+        print_text("\n  ".join(["not removed:", *document["remains"]]))

@@ -1,0 +1,134 @@
+"""Checks and deletes what sinks store for a version that `upgrade finish` removes.
+
+That version's code is not at hand, so the sinks of the running code connect in its scope.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from copy import copy
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+from onceflow.engine.clients.topics import outbox_topic
+from onceflow.engine.delivery.participants import sinks_by_name
+from onceflow.errors import ConfigError, Unreachable
+from onceflow.ids import Partition, is_same_topic
+from onceflow.kafka.admin import TopicDescription
+from onceflow.limits import ADMIN_S_MAX
+from onceflow.sinks.gid import Scope
+from onceflow.sinks.outbox import OutboxSink
+from onceflow.sinks.participant import Participant
+
+if TYPE_CHECKING:
+    from onceflow.engine.runtime.runtime import Runtime
+
+Sink: TypeAlias = Participant | OutboxSink
+
+
+class SinkFindings(NamedTuple):
+    """What the sinks still hold for a version, each as a reason with advice.
+
+    Attributes:
+        unfinished: transactions that are in doubt, and rows that were not delivered.
+        unchecked: sinks that cannot be opened from here.
+    """
+
+    unfinished: list[str]
+    unchecked: list[str]
+
+
+def sinks_of(runtime: Runtime) -> dict[str, Sink]:
+    """Return the two-phase-commit and outbox sinks of the code at hand, by name."""
+    participants, _ = sinks_by_name(runtime.app, lambda agent: agent.participants)
+    outboxes, _ = sinks_by_name(runtime.app, lambda agent: agent.outbox_sinks)
+    return {**participants, **outboxes}
+
+
+async def check_sinks(runtime: Runtime, version: str) -> SinkFindings:
+    """Find out whether a version has finished its work in the sinks."""
+    admin, sinks, found = runtime.clients.admin, sinks_of(runtime), SinkFindings([], [])
+    scope = Scope.of(await admin.cluster_id(), version)
+    outboxes = await admin.topics(outbox_topic(version, name) for name in sinks)
+    for name, sink in sinks.items():
+        topic = outbox_topic(version, name)
+        try:
+            if isinstance(sink, Participant):
+                problem = await asyncio.to_thread(_in_doubt, sink, scope)
+            elif topic in outboxes:
+                problem = await _undelivered(runtime, sink, scope, topic, outboxes[topic])
+            else:
+                continue
+        except (ConfigError, Unreachable) as error:
+            found.unchecked.append(
+                f"its sink {name} cannot be checked ({error}): fix the cause, or add --accept"
+            )
+        else:
+            found.unfinished.extend(filter(None, [problem]))
+    return found
+
+
+def _in_doubt(sink: Participant, scope: Scope) -> str:
+    with closing(copy(sink)) as opened:  # A sink serves only the scope that it was first opened in.
+        opened.open(scope)
+        count = len(opened.branches())
+    if not count:
+        return ""
+    return (
+        f"transactions of its sink {sink.name} are in doubt ({count:,}): start one of its workers, "
+        "which resolves them, and stop it again"
+    )
+
+
+async def _undelivered(
+    runtime: Runtime, sink: OutboxSink, scope: Scope, name: str, topic: TopicDescription
+) -> str:
+    clients, numbers = runtime.clients, frozenset(range(topic.partition_count))
+    lows = await clients.admin.earliest(Partition(name, number) for number in numbers)
+
+    def has_rows() -> bool:
+        with closing(copy(sink)) as opened:
+            opened.open(scope)
+            progress, rejected = opened.progress(), opened.untold(numbers)
+        starts = dict(lows)
+        for partition, low in lows.items():
+            at = progress.get(partition.number)
+            if at is not None and is_same_topic(at.topic_id, topic.topic_id):
+                starts[partition] = max(low, at.next_offset)
+        return bool(rejected) or _has_records(runtime, starts)
+
+    if not await asyncio.to_thread(has_rows):
+        return ""
+    return (
+        f"{name} has rows that were not delivered to {sink.where}: run one of its workers until "
+        "they are. If that version writes to another database, run this command with its code"
+    )
+
+
+def _has_records(runtime: Runtime, starts: Mapping[Partition, int]) -> bool:
+    clients = runtime.clients
+    found = clients.makers.next_timestamps(clients.config, starts, ADMIN_S_MAX)
+    return found.keys() != starts.keys() or any(each is not None for each in found.values())
+
+
+async def delete_bookkeeping(runtime: Runtime, version: str, say: Callable[[str], None]) -> None:
+    """Delete the marker rows and outbox progress of a version. What remains does no harm."""
+    scope = Scope.of(await runtime.clients.admin.cluster_id(), version)
+    for name, sink in sinks_of(runtime).items():
+        try:
+            is_deleted = await asyncio.to_thread(_delete, sink, scope)
+            cause = "" if is_deleted else "the sink does not implement delete_bookkeeping()."
+        except (ConfigError, Unreachable) as error:
+            cause = str(error)
+        if cause:
+            say(
+                f"The bookkeeping of {version} in sink {name} remains, under the scope "
+                f"{scope.scope}, and can be deleted by hand: {cause}"
+            )
+
+
+def _delete(sink: Sink, scope: Scope) -> bool:
+    with closing(copy(sink)) as opened:
+        opened.open(scope)
+        return opened.delete_bookkeeping()
