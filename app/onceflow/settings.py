@@ -56,7 +56,7 @@ left alone."""
 _SERVICE_LINK = re.compile(r"_SERVICE_(HOST|PORT(_\w+)?)$|_PORT(_\d+_[A-Z]+(_[A-Z]+)?)?$")
 """Names that Kubernetes and Docker derive from the services of a namespace: a service ``onceflow``
 sets ``ONCEFLOW_PORT``, and ``onceflow-coordinator`` a name that resembles a setting."""
-_OTHER_VARIABLES = frozenset({"BROKER", "FILE", "INTO", "INTO_INPUTS"})
+_OTHER_VARIABLES = frozenset({"BROKER", "FILE", "GROUP_BY_NAMES", "INTO", "INTO_INPUTS"})
 """Variables with our prefix that are not settings: read by the local Kafka, the loader and
 `elsewhere`."""
 

@@ -10,7 +10,7 @@ import typer
 
 from onceflow.cli.option_groups import OutputOption, with_options
 from onceflow.cli.printing import print_result, wide_console
-from onceflow.cli.target import MaybeAppPath, TargetOptions
+from onceflow.cli.target import MaybeAppPath, TargetOptions, with_names
 from onceflow.texts import on_one_line
 
 if TYPE_CHECKING:
@@ -65,7 +65,10 @@ def check(
 
     wanted = {Attempt.TRANSACTION: probe, Attempt.SINKS: sinks}
     attempts = frozenset(each for each, is_wanted in wanted.items() if is_wanted)
-    report = asyncio.run(run_checks(options.target(app_path), attempts, options.timeout_s))
+    target = options.target(app_path)
+    if target.runtime is not None:
+        with_names(target.runtime)
+    report = asyncio.run(run_checks(target, attempts, options.timeout_s))
     print_result(report, output, print_report)
     raise typer.Exit(report.exit_code)
 

@@ -7,7 +7,7 @@ import asyncio
 import typer
 
 from onceflow.cli.printing import print_text
-from onceflow.cli.target import AppPath, runtime_at
+from onceflow.cli.target import AppPath, operated_app
 
 app = typer.Typer()
 
@@ -27,6 +27,6 @@ def handback(app_path: AppPath) -> None:
     """
     from onceflow.operate.handback import hand_back
 
-    for partition, records in asyncio.run(hand_back(runtime_at(app_path).app)):
+    for partition, records in asyncio.run(hand_back(operated_app(app_path, None))):
         noun = "record" if records == 1 else "records"
         print_text(f"{partition.topic}[{partition.number}]: {records} {noun} added")

@@ -63,16 +63,28 @@ class TargetOptions:
 
     def answering(self, app_path: str | None) -> Target:
         """Return the same as `target`, if its Kafka runs."""
+        from onceflow.engine.runtime.repartition_names import adopt_names
         from onceflow.kafka.errors import require_listener
 
         target = self.target(app_path)
         require_listener(target.config.bootstrap_servers)
+        if target.runtime is not None:
+            adopt_names(target.runtime)
         return target
 
 
 def operated_app(app_path: str, broker: str | None) -> Any:
     """Import an application with all of its agents and tables, and configure its Kafka clients."""
     return TargetOptions(broker).answering(app_path).app
+
+
+def with_names(runtime: Runtime) -> Runtime:
+    """Return the engine of a command that works without Kafka, with the topic names found there."""
+    from onceflow.engine.runtime.repartition_names import adopt_names, may_lack_flag
+
+    if may_lack_flag(runtime):
+        adopt_names(runtime)
+    return runtime
 
 
 def runtime_at(app_path: str) -> Runtime:

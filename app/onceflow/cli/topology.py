@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from onceflow.cli.printing import print_json, print_table, print_text, say
-from onceflow.cli.target import AppPath, TargetOptions, runtime_at
+from onceflow.cli.target import AppPath, TargetOptions, runtime_at, with_names
 from onceflow.errors import OnceflowError
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ def topology(
     from onceflow.engine.runtime.topology import topology_of
     from onceflow.operate.topology import commands_of, mermaid_of, resources_of, with_prefixes
 
-    runtime = runtime_at(app_path)
+    runtime = with_names(runtime_at(app_path))
     found = topology_of(runtime)
     needed = resources_of(found, runtime.settings)
     if resources and (keep_ms := runtime.settings.keep_past_ms):

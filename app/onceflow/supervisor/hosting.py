@@ -24,7 +24,7 @@ from pathlib import Path
 
 from onceflow import limits
 from onceflow.decisions.ending import RunUntil
-from onceflow.engine.adapter.worker import find_app, group_directory, needs_group, run
+from onceflow.engine.adapter.worker import find_app, group_directory, needs_group, run, settle_names
 from onceflow.localkafka.plan import free_ports
 from onceflow.supervisor.lifeline import open_lifeline
 from onceflow.supervisor.policy import EXIT_FAILURE
@@ -153,6 +153,7 @@ def run_alone(app_path: str, log_level: str, until: RunUntil = RunUntil.STOPPED)
     """
     gc.freeze()  # what is imported so far stays, and need not be looked at for garbage
     app = find_app(app_path)
+    settle_names(app)
     if not needs_group(app):
         return run(app_path, loglevel=log_level, until=until)
     with hosted_group(in_directory(group_directory(app))) as address:

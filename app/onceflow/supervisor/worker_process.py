@@ -54,11 +54,12 @@ def main(argv: Sequence[str]) -> int:
     watch_lifeline(arguments.lifeline, arguments.drain_bound_s)
     gc.set_threshold(STARTING_OBJECTS_MAX)
     # Imported here, so that the lifeline is watched before the second that Faust's import takes.
-    from onceflow.engine.adapter.worker import begin_anew, find_app, run  # noqa: PLC0415
+    from onceflow.engine.adapter.worker import begin_anew, find_app, run, settle_names  # noqa: PLC0415
 
     gc.freeze()  # what is imported so far stays, and need not be looked at for garbage
     try:
         app = find_app(arguments.app_path)
+        settle_names(app, arguments.broker, [sys.executable, "-m", parser.prog, *argv])
         begin_anew(app)
         datadir = separate(app, arguments.part)
         require_writable(datadir, "APP_DATADIR")

@@ -28,6 +28,7 @@ from onceflow.engine.records.key_identity import canonical, check_whole
 from onceflow.engine.records.reader import Batch
 from onceflow.engine.records.schema_codec import check_passed_on, naming_codec
 from onceflow.engine.records.sender import not_encoded
+from onceflow.engine.runtime.repartition_names import group_by_prefixes
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import ConfigError, SerializationError
 from onceflow.kafka.partitioner import partition_for
@@ -270,10 +271,15 @@ def _field_of(value: Any, name: str) -> Any:
 
 
 def repartition_topic(source: Any, name: str, partitions: int | None, prefix: str) -> Any:
-    """Return the topic through which the records of another one go to their new keys."""
-    app, schema = source.app, source.schema
+    """Return the topic through which the records of a stream go to their new keys."""
+    app = source.app
     if runtime_of(app).has_twin:  # which must not read its records
         prefix = f"{app.conf.id}-{prefix}" if prefix else app.conf.id
+    return _derived_topic(source, name, partitions, prefix)
+
+
+def _derived_topic(source: Any, name: str, partitions: int | None, prefix: str) -> Any:
+    app, schema = source.app, source.schema
     if naming_codec(schema.key_serializer) is not None:
         # The new key has no schema there, and needs none.
         schema = copy(schema)
@@ -309,7 +315,10 @@ def regrouped(app: Any, source: Any, key: Any, name: str, partitions: int | None
             "partitions=. No records were processed. Pass the same arguments in both places (for "
             "example, one key function that both modules import), or use a different name=."
         )
-    target = repartition_topic(topic, name, partitions, app.conf.id)
+    prefix, other_prefix = group_by_prefixes(runtime)
+    target = _derived_topic(topic, name, partitions, prefix)
+    if not topic.has_prefix:
+        runtime.other_names[str(target)] = other_prefix + str(target).removeprefix(prefix)
     if is_there:  # by another module
         return target
     runtime.groupings[agent] = grouping

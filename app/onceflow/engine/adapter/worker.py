@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 import traceback
+from collections.abc import Sequence
 from contextlib import closing, redirect_stderr, redirect_stdout, suppress
 from dataclasses import replace
 from itertools import dropwhile, takewhile
@@ -27,6 +28,7 @@ from onceflow.elsewhere import INPUTS, INTO, is_elsewhere
 from onceflow.engine.adapter.agent import Agent
 from onceflow.engine.adapter.faust_settings import change_quietly, is_explicit
 from onceflow.engine.adapter.transport import load_settings
+from onceflow.engine.runtime.repartition_names import adopt_names, may_lack_flag
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.environment import env, random_uuid
 from onceflow.errors import ConfigError, OnceflowError
@@ -279,6 +281,9 @@ def run(
     ending.until = until
     if broker is not None:
         runtime.clients.config = replace(runtime.clients.config, bootstrap_servers=broker)
+    if coordinator is not None and needs_group(app) and app.conf.version > 1:
+        # This settles the choice of the directory before the worker leaves any data of its own.
+        group_directory(app).mkdir(parents=True, exist_ok=True)
     if datadir is not None:
         change_quietly(app.conf, "datadir", datadir)
     if coordinator is not None and needs_group(app):
@@ -306,6 +311,17 @@ def _tell_stock(app_id: str, scheme: str, until: RunUntil) -> None:
     sys.stderr.write(f"onceflow worker: {app_id} runs without exactly-once. {advice}\n")
 
 
+def settle_names(app: Any, broker: str | None = None, command: Sequence[str] = ()) -> None:
+    """Before a worker starts, call `adopt_names` if its settings may lack ``after=``."""
+    if app.conf.broker[0].scheme != SCHEME:
+        return
+    runtime = runtime_of(app)
+    if runtime.other_names and may_lack_flag(runtime):
+        if broker is not None:
+            runtime.clients.config = replace(runtime.clients.config, bootstrap_servers=broker)
+        adopt_names(runtime, command)
+
+
 def needs_group(app: AppT) -> bool:
     """Return whether an app has two-phase sinks, but no coordinator."""
     agents = cast("Any", app).agents.values()
@@ -329,6 +345,14 @@ def use_group(app: AppT, address: str) -> None:
 def group_directory(app: AppT) -> Path:
     """Return the data directory of the coordinator that all workers of the app share.
 
+    Each version has its own, so that two can run side by side. Release c43723ae used the directory
+    of version 1 for all versions; a version that has run with it keeps it.
+
     Call it before ``conf.datadir`` is changed to the directory of one worker.
     """
-    return Path(app.conf.datadir) / GROUP_DIRECTORY
+    datadir, version = Path(app.conf.datadir), f"v{app.conf.version}"
+    first, own = datadir / GROUP_DIRECTORY, datadir / version / GROUP_DIRECTORY
+    workers = (datadir, *datadir.glob("worker-*"))
+    has_run = any((each / version / "onceflow").is_dir() for each in workers)
+    is_kept = has_run and first.is_dir() and not own.is_dir()
+    return first if app.conf.version == 1 or is_kept else own

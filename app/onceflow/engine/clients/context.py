@@ -150,6 +150,9 @@ class Context:
             processed.
         patience: per topic of which the app says it, how long its silence says nothing of its time.
         groupings: per agent of `App.group_by` its key and partition count, as they were given.
+        other_names: per topic of `App.group_by` its name in the other form; see
+            `repartition_names`.
+        has_predecessor: whether a command has found out in Kafka that it replaces another version.
         regrouping: agents that have not begun and may carry records on to a topic that others read.
             Only after their begin is it known which topics follow others.
         joined_topics: those that were subscribed when their tasks were running already.
@@ -189,6 +192,8 @@ class Context:
         self.repartition_topics: set[str] = set()
         self.patience: dict[str, Patience] = {}
         self.groupings: dict[str, Any] = {}
+        self.other_names: dict[str, str] = {}
+        self.has_predecessor = False
         self.regrouping: set[str] = set()
         self.joined_topics: set[str] = set()
         self.placed: set[str] = set()
@@ -236,7 +241,8 @@ class Context:
     @property
     def has_twin(self) -> bool:
         """Whether another version has agents of the same names, so that topics need its id."""
-        return is_elsewhere() or bool(self.succession.begun.after or self.settings.predecessor)
+        predecessor = self.succession.begun.after or self.settings.predecessor
+        return is_elsewhere() or self.has_predecessor or bool(predecessor)
 
     @property
     def stands_still(self) -> bool:

@@ -27,6 +27,7 @@ from onceflow.engine.runtime.ending import BoundedRun
 from onceflow.engine.runtime.lookups import look_up
 from onceflow.engine.runtime.parts import Parts
 from onceflow.engine.runtime.queries import Queries
+from onceflow.engine.runtime.repartition_names import check_names
 from onceflow.engine.runtime.standstill import StandstillWatch
 from onceflow.engine.runtime.status import StatusCollector
 from onceflow.engine.runtime.succession_watch import SuccessionWatch
@@ -146,7 +147,8 @@ class Runtime(Parts):
         self.branches.end_transactions(self.stores.lives.dead())
         self.membership.connect()
         topics = {*self.declarations.plans, self.positions.topic, self.dead_letter_topic}
-        await self.clients.start(topics.union(self._leader_topics))
+        await self.clients.start(topics.union(self._leader_topics, self.other_names.values()))
+        await check_names(self)
         await self._look_at_growth()
         await self.succession_watch.begin()
         self._apply_roles()

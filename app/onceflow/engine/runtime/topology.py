@@ -238,6 +238,17 @@ def topology_of(runtime: Parts) -> Topology:
     return _Collector(runtime).result()
 
 
+def stream_topics(runtime: Parts, agent: Any) -> dict[str, int | None]:
+    """Return the topics of an agent's ``group_by`` calls, with their declared partition counts."""
+    app_id = f"{runtime.app.conf.id}-" if runtime.has_twin else ""
+    return {
+        ("" if agent.channel.has_prefix else f"{app_id}{agent.name}-")
+        + f"{source}-{grouping.name}{REPARTITION_SUFFIX}": grouping.partitions
+        for grouping in agent.mentioned.groupings
+        for source in runtime.graph.connections(agent).reads
+    }
+
+
 _OPERATIONS = frozenset({KeyLayout.SETS, KeyLayout.WINDOWED_SETS})
 
 
@@ -345,29 +356,25 @@ class _Collector:
             self._edges.add(Edge(node, f"table:{table.name}", EdgeKind.USES))
         for name in connections.sends:
             self._edges.add(Edge(node, self._topic(name, TopicRole.OUTPUT), EdgeKind.SENDS))
-        self._repartitions(node, agent, connections.reads)
+        self._repartitions(node, agent)
         return AgentNode(
             str(agent.name),
             int(agent.concurrency or 1),
             (agent.policy or self._runtime.settings.on_error).value,
         )
 
-    def _repartitions(self, node: str, agent: Any, own: tuple[str, ...]) -> None:
+    def _repartitions(self, node: str, agent: Any) -> None:
         """Add the repartition topics of an agent's ``group_by`` calls."""
         if agent.mentioned.has_unknown_groups:
             self._notes.append(
                 f"agent {agent.name}: the name of a group_by() repartition topic is known only at "
                 "run time"
             )
-        for grouping in agent.mentioned.groupings:
-            for source in own:
-                app_id = f"{self._app.conf.id}-" if self._runtime.has_twin else ""
-                prefix = "" if agent.channel.has_prefix else f"{app_id}{agent.name}-"
-                name = f"{prefix}{source}-{grouping.name}{REPARTITION_SUFFIX}"
-                plan = TopicPlan(grouping.partitions, None, REPARTITION_CONFIG, is_internal=True)
-                topic = self._topic(name, TopicRole.REPARTITION, plan)
-                self._edges.add(Edge(node, topic, EdgeKind.REPARTITIONS))
-                self._edges.add(Edge(topic, node, EdgeKind.READS))
+        for name, partitions in stream_topics(self._runtime, agent).items():
+            plan = TopicPlan(partitions, None, REPARTITION_CONFIG, is_internal=True)
+            topic = self._topic(name, TopicRole.REPARTITION, plan)
+            self._edges.add(Edge(node, topic, EdgeKind.REPARTITIONS))
+            self._edges.add(Edge(topic, node, EdgeKind.READS))
 
     def _outboxes(self) -> None:
         """Add the topics between agents and their outbox sinks."""
