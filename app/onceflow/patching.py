@@ -91,9 +91,9 @@ class Wrappers:
             function: Any = inspect.getattr_static(owner, name, None)
             if function is None:
                 continue
-            is_class_method = type(function) is classmethod
-            wrapper = (
-                classmethod(decorate(function.__func__)) if is_class_method else decorate(function)
-            )
+            if type(function) in {classmethod, staticmethod}:
+                wrapper = type(function)(decorate(function.__func__))
+            else:
+                wrapper = decorate(function)
             self._replacements.append(_Replacement(owner, name, vars(owner).get(name), wrapper))
             setattr(owner, name, wrapper)

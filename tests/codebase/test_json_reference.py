@@ -63,8 +63,8 @@ SOURCES = {
         "`kafka stop`": "cli.kafka:stop",
     },
     HTTP_API: {
-        "Health checks": "observe.health:Health.live,Health.ready,Health._heartbeats,_reason,"
-        "_task_document,Reason,WorkerState,TaskState",
+        "Health checks": "observe.health:Health.live,Health._readiness,Health._heartbeats,"
+        "_reason,_task_document,Reason,WorkerState,TaskState",
         "Query responses": "engine.runtime.queries:document_of,document_of_value,_shown,"
         "Queries._page,Queries.as_of engine.tables.shapes:Window http.row_connection:reply_to",
         "Worker status": "observe.board:WorkerDocument",

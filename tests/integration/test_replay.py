@@ -171,12 +171,12 @@ CALLING = """
 
     @app.agent(orders)
     async def notify(stream):
-        async for _ in stream:
+        async for number in stream:
             try:
-                socket.create_connection(("127.0.0.1", {port}), 0.1).close()
+                if number == 500:
+                    socket.create_connection(("127.0.0.1", {port})).close()
             except Exception:
                 pass
-            return
 """
 
 WAITING = """

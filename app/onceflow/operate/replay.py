@@ -32,6 +32,7 @@ from onceflow.kafka.admin import Admin
 from onceflow.kafka.changelog import read_to_end
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.records import Run
+from onceflow.observe.health import TaskState
 from onceflow.operate.dead_letters import letters_of
 from onceflow.operate.past import Past
 from onceflow.operate.past_log import PastLog, Recorded, part_of
@@ -107,11 +108,12 @@ class _PastDriver(TopologyDriver):
 
         It counts its checks, because time also passes while a debugger has stopped the process.
         """
-        runtime, checks, before = self._runtime, 0, self._places()
+        runtime, checks, before = self._runtime, 0, None
         while checks * _STALL_LOOK_S < bound_s or not runtime.background.skipped:
             await asyncio.sleep(_STALL_LOOK_S)
-            places, is_collecting = self._places(), any(c.collected for c in runtime.gate.cursors)
-            checks, before = (checks + 1 if places == before and not is_collecting else 0), places
+            progress = self._places(), runtime.inbox.machine.commit_epoch
+            checks = checks + 1 if progress == before and self._waits_for_application() else 0
+            before = progress
         self.end_with(
             ConfigError(
                 f"The replay made no progress for {bound_s:g} s. An agent may be waiting for one "
@@ -120,6 +122,16 @@ class _PastDriver(TopologyDriver):
                 "initialization that agents need into the agent, before its loop, or into "
                 "on_start() of a service. See app/docs/replay.md."
             )
+        )
+
+    def _waits_for_application(self) -> bool:
+        """Return whether work is left that waits for no restore, ``take()`` or ``ahead=``."""
+        runtime = self._runtime
+        return (
+            runtime.health.tasks_by_state().keys() == {TaskState.RUNNING}
+            and not runtime.inflow.calls.are_busy
+            and not any(cursor.collected for cursor in runtime.gate.cursors)
+            and (not runtime.inbox.is_open or bool(self._behind(self._processed_to())))
         )
 
     async def process(self, runs: Sequence[Run]) -> None:
@@ -183,8 +195,7 @@ class Replay:
         runtime = runtime_of(self._app)
         remade = self._remade() if self._wish.is_whole else frozenset[str]()
         await self._make_topics(remade)
-        calls_s = [each.ahead.bound_s for each in self._app.agents.values() if each.ahead]
-        stall_s = max([runtime.settings.record_bound_s, *calls_s])
+        stall_s = runtime.settings.record_bound_s
         calls = SilentCalls.ALLOW if self._wish.with_calls else SilentCalls.REFUSE
         runtime.settings = runtime.settings.model_copy(
             update={"retries_max": 0, "record_bound_s": _SETTLE_S, "silent_calls": calls}

@@ -49,6 +49,8 @@ WORKER_FIELDS = {
     "failing_agents": "agent records since_unix_s last_unix_s last_error do",
     "group": "cluster is_connected waiting lost term members",
     "crew": "state why workers without_worker",
+    "role": None,
+    "other_version": None,
 }
 """The interface of ``/status.json``: names are added, never taken away without a new format."""
 

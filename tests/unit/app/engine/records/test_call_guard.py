@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 from contextlib import asynccontextmanager, closing, suppress
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.request import urlopen
 
@@ -28,10 +29,12 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 
 import onceflow
 from onceflow.decisions.succession import Role, Stage
+from onceflow.engine.runtime.lookups import look_up
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.observe.events import LogEvent
+from onceflow.schemas.registry import Registry
 from onceflow.testing import TopologyDriver
 
 HOST = "127.0.0.1"
@@ -249,6 +252,31 @@ async def test_calls_that_are_no_effects_of_a_record_are_made(service, tmp_path)
         (await asyncio.to_thread(urlopen, f"{service.url}/task")).close()
     provider.shutdown()
     assert service.paths == ["/log", "/span", "/task"]
+
+
+async def test_lookups_and_the_schema_registry_are_not_blocked(service, tmp_path):
+    app, orders = shop()
+    table = app.Table("spent", default=int)
+
+    async def ask_owner(_):
+        await asyncio.create_task(with_aiohttp(service))
+        return {"partition": None, "as_of": {}}
+
+    async def balance(_):
+        await table.lookup("ann")
+
+    @app.agent(orders, ahead=balance)
+    async def charge(stream):
+        async for _ in stream:
+            with closing(Registry(service.url)) as registry, suppress(Exception):
+                await asyncio.to_thread(registry.latest, "orders")
+
+    async with standby(app, tmp_path) as driver:
+        runtime_of(app).look_up = partial(look_up, ask_owner)
+        await driver.feed("orders", 1)
+        await driver.settle()
+    assert service.paths[0] == "/"
+    assert "/subjects/orders" in service.paths[-1]
 
 
 @pytest.mark.parametrize("permission", ["setting", "upgrade", "cutover"])

@@ -2,69 +2,32 @@
 
 from __future__ import annotations
 
-import smtplib
 from types import SimpleNamespace
-from urllib.request import urlopen
 
 import pytest
 
 import onceflow
 from onceflow.decisions.rescale import Grown, Growth
 from onceflow.decisions.rescale import Stage as RescaleStage
-from onceflow.decisions.succession import Role, Stage
 from onceflow.engine.clients.positions import Positions
 from onceflow.engine.runtime import succession_refusals
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.runtime.succession_refusals import refuse_loud, refuse_moved_keys
+from onceflow.engine.runtime.succession_refusals import refuse_moved_keys, refuse_wall_timers
 from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver
 
-FOLLOWS = Role(Stage.FOLLOWS, "shop")
-
 
 def refuse(app):
-    refuse_loud(runtime_of(app), FOLLOWS)
+    refuse_wall_timers(runtime_of(app), "shop")
 
 
 def reading(app, agent, **options):
     return app.agent(app.topic("orders", value_type=int), **options)(agent)
 
 
-async def mail(stream):
-    async for _ in stream:
-        smtplib.SMTP("mail")
-
-
-async def load(stream):
-    async for _ in stream:
-        urlopen("http://prices")  # noqa: ASYNC210 - it never runs
-
-
 async def count(stream):
     async for _ in stream:
         pass
-
-
-@pytest.mark.parametrize(("agent", "library"), [(mail, "smtplib"), (load, "urllib")])
-def test_agents_that_call_services(agent, library):
-    app = onceflow.App("shop-v2", after="shop")
-    reading(app, agent)
-    with pytest.raises(ConfigError, match=rf"{agent.__name__} \({library}\)"):
-        refuse(app)
-    allowed = onceflow.App("shop-v2", after="shop", silent_calls="allow")
-    reading(allowed, agent)
-    refuse(allowed)
-
-
-def test_calls_ahead_of_an_agent():
-    app = onceflow.App("shop-v2", after="shop")
-
-    async def price(order):
-        return order
-
-    reading(app, count, ahead=price)
-    with pytest.raises(ConfigError, match="ahead="):
-        refuse(app)
 
 
 def test_timers_of_the_wall_clock():
