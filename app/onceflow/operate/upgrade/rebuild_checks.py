@@ -12,7 +12,7 @@ output is paused, when both versions are at the same offsets.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from heapq import nsmallest
@@ -29,6 +29,7 @@ from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.kafka.changelog import LOG_START, ChangelogReader, LogSilent, poll_on
 from onceflow.kafka.offsets import Pending
+from onceflow.kafka.records import Run
 from onceflow.operate.upgrade.backlog import Backlog, BacklogReader, Work
 from onceflow.operate.upgrade.comparison import (
     Comparison,
@@ -40,6 +41,11 @@ from onceflow.operate.upgrade.comparison import (
     trait_ms,
 )
 from onceflow.operate.upgrade.input_coverage import InputCoverage, has_windows
+from onceflow.operate.upgrade.unrecorded_corrections import (
+    Downtime,
+    corrections_during,
+    downtimes_of,
+)
 from onceflow.operate.upgrade.versions import Version, Versions
 
 if TYPE_CHECKING:
@@ -87,7 +93,8 @@ class _Table:
         comparison: None if it has no predecessor whose rows can be compared.
         outcome: of the last comparison; None if the standby was too far behind.
         missing: describes the input that it needs, but that the standby has not read.
-        corrections: those of its predecessor that the standby has not repeated.
+        corrections: the store keys that were corrected in its predecessor only.
+        unrecorded: the corrections of its predecessor that earlier releases made.
     """
 
     name: str
@@ -95,7 +102,16 @@ class _Table:
     comparison: Comparison | None
     outcome: Outcome | None = None
     missing: str = ""
-    corrections: list[Correction] = field(default_factory=list[Correction])
+    corrections: list[bytes] = field(default_factory=list[bytes])
+    unrecorded: list[Correction] = field(default_factory=list[Correction])
+
+    def apply(self, run: Run, downtimes: Sequence[Downtime]) -> None:
+        """Apply records if they are from its changelog or that of its predecessor."""
+        if self.comparison is not None and run.topic in self.comparison.changelogs:
+            self.comparison.apply(run)
+            is_plain = self.plan.definition.traits["kind"] == "table"
+            if is_plain and run.topic == self.plan.source_changelog:
+                self.unrecorded += corrections_during(downtimes, run)
 
     @property
     def is_comparable(self) -> bool:
@@ -120,6 +136,7 @@ class RebuildChecks:
         self._plan: StandbyPlan | None = None
         self._tables: list[_Table] = []
         self._readers: dict[str, ChangelogReader] = {}
+        self._downtimes: list[Downtime] = []
         self._coverage = InputCoverage(runtime.clients)
 
     def close(self) -> None:
@@ -152,7 +169,7 @@ class RebuildChecks:
         await self._coverage.refresh(self._active, self._standby, inputs, is_paused=is_paused)
         for table in self._tables:
             await self._find_risks(table, is_paused=is_paused)
-        if is_paused and (tables := [each for each in self._compared if self._is_at_risk(each)]):
+        if is_paused and (tables := [*filter(self._is_at_risk, self._compared)]):
             await asyncio.gather(*map(self._read, self._readers))
             await self._compare(tables, is_paused=True)
         return [self._report(table, is_paused=is_paused) for table in self._tables]
@@ -183,6 +200,8 @@ class RebuildChecks:
             positions = dict.fromkeys(partitions, LOG_START)
             self._readers[version.name] = await asyncio.to_thread(clients.open_reader, positions)
         self._plan = plan
+        if pairs and not self._is_resuming:
+            self._downtimes = await asyncio.to_thread(downtimes_of, clients, self._active.name)
 
     def _comparison_of(
         self, name: str, table: TablePlan, counts: Mapping[str, int]
@@ -260,13 +279,11 @@ class RebuildChecks:
         reader.high_watermarks |= await self._runtime.clients.admin.end_offsets(
             reader.high_watermarks
         )
-        comparisons = [table.comparison for table in self._tables if table.comparison]
 
         def apply_runs() -> None:
             for run in chain.from_iterable(poll_on(reader)):
-                for comparison in comparisons:
-                    if run.topic in comparison.changelogs:
-                        comparison.apply(run)
+                for table in self._tables:
+                    table.apply(run, self._downtimes)
 
         await asyncio.to_thread(apply_runs)
 
@@ -291,11 +308,14 @@ class RebuildChecks:
     async def _find_risks(self, table: _Table, *, is_paused: bool) -> None:
         plan, since = table.plan, 0 if self._plan is None else self._plan.period
         repeated = {at.key: at.at_ms for at in corrections_in(self._standby.notes, table.name)}
-        table.corrections = [
-            each
-            for each in corrections_in(self._active.notes, plan.source)
-            if each.role_number >= since and each.at_ms > repeated.get(each.key, -1)
-        ]
+        made = [*corrections_in(self._active.notes, plan.source), *table.unrecorded]
+        table.corrections = sorted(
+            {
+                at.key
+                for at in made
+                if at.role_number >= since and at.at_ms > repeated.get(at.key, 0)
+            }
+        )
         is_part = bool(plan.definition.owner) and interval_of(plan) is None
         if not self._is_resuming and not is_part:
             comparison = table.comparison if table.is_comparable else None
@@ -382,7 +402,7 @@ class RebuildChecks:
             yield f"{cause}{evidence} {remedy}", True
 
     def _lost_corrections(self, table: _Table) -> Iterator[tuple[str, bool]]:
-        keys, is_certain = [each.key for each in table.corrections], True
+        keys, is_certain = table.corrections, True
         comparison, outcome = table.comparison, table.outcome
         if comparison is not None and table.is_comparable:
             if outcome is not None:
