@@ -347,6 +347,19 @@ class _Raising:
             heir.finish(1)
             _equal(system.visible(), [1, 4], "raise_marker() must not affect other workers")
 
+    def test_only_own_bookkeeping_is_deleted(self, system: ForeignSystem) -> None:
+        elsewhere = Scope.of("elsewhere", system.scope.scope)
+        with _Worker(system, incarnation="foreign", scope=elsewhere) as foreign:
+            with _Worker(system) as worker:
+                for number, each in enumerate((worker, foreign), 1):
+                    each.prepare(1, number)
+                    each.finish(1)
+                is_deleted = worker.sink.delete_bookkeeping()
+            with _Worker(system) as worker:
+                _equal(worker.row() is None, is_deleted, "True must mean that the row is deleted")
+            _equal(foreign.row() is None, False, "marker rows of other scopes must remain")
+            _equal(system.visible(), [1, 2], "delete_bookkeeping() must keep the written rows")
+
     def test_a_raise_comes_before_the_first_branch_too(self, system: ForeignSystem) -> None:
         with _Worker(system) as late, _Worker(system, incarnation="heir") as heir:
             heir.sink.raise_marker(late.incarnation)

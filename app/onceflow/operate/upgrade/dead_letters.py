@@ -1,4 +1,4 @@
-"""Finds the dead letters that stand in the way of a cutover, a reset or the removal of a version."""
+"""Finds the dead letters that matter to a cutover, a reset or the removal of a version."""
 
 from __future__ import annotations
 

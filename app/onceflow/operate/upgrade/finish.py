@@ -248,7 +248,7 @@ def _named_after(version: str, topics: Collection[str]) -> set[str]:
 
 
 async def _not_replayed(runtime: Runtime, family: Family, version: str) -> int:
-    """Return how many records of a version's dead-letter queue have had no effect in any version."""
+    """Return how many of a version's dead letters have had no effect in any version."""
     box, routing = await letter_box_of(runtime, family, version), Routing(family, version)
 
     def count() -> int:
@@ -267,10 +267,11 @@ async def _active_obstacles(runtime: Runtime, family: Family) -> list[str]:
         return [f"a cutover from {active} is in progress: run the command again when it has ended"]
     is_old = manifest_in(family.notes[active]) is None and bool(family.role(active).other)
     if is_old and (await clients.makers.describe_group(clients.admin, active)).members:
-        return [
+        reason = (
             f"the workers of {active} run an onceflow release that stops when the other version's "
             "topics are deleted: first restart them with this release"
-        ]
+        )
+        return [reason]
     return []
 
 

@@ -95,7 +95,7 @@ async def _undelivered(
         for partition, low in lows.items():
             at = progress.get(partition.number)
             if at is not None and is_same_topic(at.topic_id, topic.topic_id):
-                starts[partition] = max(low, at.next_offset)
+                starts[partition] = max(low, at.offset)
         return bool(rejected) or _has_records(runtime, starts)
 
     if not await asyncio.to_thread(has_rows):

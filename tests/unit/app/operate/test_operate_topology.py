@@ -146,7 +146,10 @@ def test_a_new_version_needs_rights_on_the_old_one(shop, topology):
     settings = runtime_of(shop).settings.model_copy(update={"after": "former"})
     alone = resources_of(topology, runtime_of(shop).settings).rights
     more = [each for each in resources_of(topology, settings).rights if each not in alone]
-    assert {(each.resource.value, each.name): each.operations for each in more} == {
+    of_workers = [each for each in more if each.needed_by == "workers"]
+    assert {(each.resource.value, each.name): each.operations for each in of_workers} == {
+        ("topic", "former-"): ("DESCRIBE", "DESCRIBE_CONFIGS", "READ"),
+        ("transactional-id", "shop.succession"): ("DESCRIBE", "WRITE"),
         ("topic", "former-onceflow-positions"): ("DESCRIBE", "READ", "WRITE"),
         ("topic", "former-dead-letter"): ("DESCRIBE", "READ"),
         ("group", "former"): ("DESCRIBE",),

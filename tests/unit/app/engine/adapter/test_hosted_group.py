@@ -69,3 +69,13 @@ def test_the_groups_program_looks_at_the_app_first(tmp_path, path):
     )
     assert (done.returncode, done.stderr) == (EXIT_NOT_NEEDED, b"")
     assert sys.executable == COORDINATOR_PROGRAM[0]
+
+
+def test_a_later_version_has_its_own_directory_unless_it_has_run_with_the_first(tmp_path):
+    app, own = app_with(tmp_path, [], version=2), tmp_path / "v2" / GROUP_DIRECTORY
+    (tmp_path / GROUP_DIRECTORY).mkdir()
+    assert group_directory(app) == own
+    (tmp_path / "worker-0/v2/onceflow").mkdir(parents=True)
+    assert group_directory(app) == tmp_path / GROUP_DIRECTORY
+    own.mkdir(parents=True)
+    assert group_directory(app) == own
