@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterable
+from itertools import count
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from onceflow.environment import env
@@ -29,7 +30,7 @@ _BUDGET: Final = Budget(time_s=20.0, log_bytes=32 << 20)
 """The limits of a worker's repair. Its agents wait, and the decision is usually a recent one."""
 
 _ATTEMPTS: Final = 5
-"""How often a repair is tried before a replaced producer is used without it."""
+"""How often a search is tried before a replaced producer is used without a result."""
 
 
 class ForgottenEnds:
@@ -51,10 +52,11 @@ class ForgottenEnds:
         """Complete the hanging transactions of this worker's producers before they write again.
 
         Otherwise their next transaction would impose its outcome on the hanging records. Unless a
-        leader has changed since the last call, this costs one metadata and one offset request.
+        leader has changed since the last call, this costs one metadata and one offset request. If a
+        transaction is proved to hang and cannot be repaired, this waits until someone else does.
         """
         ids = re.compile("|".join(map(re.escape, transactional_ids)))
-        for attempts_left in reversed(range(_ATTEMPTS)):
+        for attempt in count(1):
             try:
                 survey = await self._clients.answered(self._survey_written)
             except OnceflowError as error:
@@ -65,12 +67,17 @@ class ForgottenEnds:
             if not repair.failures:
                 self._cleared |= {p: each.leader_epoch for p, each in survey.blocked.items()}
                 return
-            if attempts_left and not all(isinstance(e, ConfigError) for e in repair.failures):
+            is_denied = all(isinstance(error, ConfigError) for error in repair.failures)
+            if attempt < _ATTEMPTS and not is_denied:
                 await asyncio.sleep(TAKEOVER_RETRY_S)
                 continue
             self._trouble.note(repair.failures[0])
+            if repair.hanging - repair.ended.keys():
+                _log_failures(repair.failures)
+                await asyncio.sleep(FORGOTTEN_AGAIN_S)
+                continue
             # After the failover of a replicated partition, another producer is the likely cause.
-            if repair.hanging or any(e.in_sync_replicas <= 1 for e in survey.blocked.values()):
+            if any(each.in_sync_replicas <= 1 for each in survey.blocked.values()):
                 _log_failures(repair.failures)
             return
 

@@ -98,3 +98,20 @@ async def test_a_failed_repair_is_bounded_and_never_raises(
     await clients.forgotten.end_own(["hanging.a.0"])
     assert len(asked) == attempts
     assert ("transaction_forgotten" in caplog.text) is is_logged
+
+
+async def test_a_producer_is_not_used_while_its_transaction_is_known_to_hang(clients, monkeypatch):
+    async def complete(repair, _brokers, blocked):
+        repair.hanging = set(blocked)
+        raise ConfigError("no ACL to write the marker")
+
+    async def has_transaction_log(_admin):
+        return True
+
+    monkeypatch.setattr(forgotten_ends, "FORGOTTEN_AGAIN_S", 0)
+    monkeypatch.setattr("onceflow.kafka.forgotten.has_transaction_log", has_transaction_log)
+    monkeypatch.setattr("onceflow.kafka.forgotten.Repair._complete", complete)
+    blocked = {COPIES: BlockedPartition(Address("127.0.0.1", 0), 1, 1)}
+    asked = surveying(clients, lambda number: Survey(blocked if number < 20 else {}))
+    await clients.forgotten.end_own(["hanging.a.0"])
+    assert len(asked) == 20
