@@ -294,4 +294,4 @@ def changed_tables(published: StandbyPlan, plan: StandbyPlan) -> list[str]:
 
 
 def _union(sets: Iterable[frozenset[str]]) -> frozenset[str]:
-    return frozenset[str]().union(*sets)
+    return frozenset(name for names in sets for name in names)

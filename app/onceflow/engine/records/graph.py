@@ -139,14 +139,10 @@ class Graph:
         callbacks = [each.callback_function for each in self._context.tables()]
         return self._reach([each for each in callbacks if not is_ours(each)])
 
-    def reached_by_callback(self, table: Any) -> list[Any]:
-        """Return the tables, topics and agents that a table's callback can reach, if known."""
-        return self._reach([table.callback_function]) or []
-
     def used_by_callback(self, table: Any) -> list[Any]:
         """Return the other tables that a table's callback uses, as far as its code shows."""
         tables = self._context.tables()
-        reached = {id(each) for each in self.reached_by_callback(table)}
+        reached = {id(each) for each in self._reach([table.callback_function]) or ()}
         reached |= {id(each) for each in tables_in(table.mentioned, tables)}
         return [each for each in tables if id(each) in reached and each is not table]
 

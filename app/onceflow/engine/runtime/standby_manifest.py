@@ -15,7 +15,7 @@ from onceflow.decisions.sessions import SessionWindows
 from onceflow.decisions.sliding import SlidingWindows
 from onceflow.decisions.standby import Processor
 from onceflow.decisions.upgrade import TableDefinition
-from onceflow.engine.records.agent_inspection import topic_names
+from onceflow.engine.records.agent_inspection import reached_by, topic_names
 from onceflow.engine.records.graph import is_ours
 from onceflow.engine.records.json_codec import is_json
 from onceflow.engine.stores.by_clock import Clock
@@ -58,7 +58,7 @@ def definitions_of(context: Context) -> dict[str, TableDefinition]:
         elif owner in terms and source.layout is KeyLayout.PLAIN:
             traits = {"kind": "join state", "join": terms[owner]}
         else:
-            traits = {**_kind_traits(source), **_type_traits(source)}
+            traits = {**_kind_traits(source, context), **_type_traits(source, context)}
         changelog = str(source.changelog_topic_name)
         found[name] = TableDefinition(changelog, source.partition_count, traits, owner)
     return found
@@ -77,16 +77,23 @@ def _named(kind: str, nodes: Iterable[str]) -> frozenset[str]:
     return frozenset(node.removeprefix(prefix) for node in nodes if node.startswith(prefix))
 
 
-def _kind_traits(table: StoredTable) -> dict[str, str]:
+def _topic_label(topic: str, context: Context) -> str:
+    """Return a name for a topic that is the same in all versions."""
+    return "an internal topic" if topic in context.repartition_topics else topic
+
+
+def _kind_traits(table: StoredTable, context: Context) -> dict[str, str]:
     if isinstance(table, Timers):
         return {"kind": "wall-clock timers" if table.kind.clock is Clock.WALL else "timers"}
     if isinstance(table, VersionedTable):
         return {"kind": "versioned"}
     match table.grace:
         case JoinInterval(first_ms, last_ms) if isinstance(table, JoinTable):
-            sides = ", ".join(
-                f"{topic} ({'/'.join(played)})" for topic, played in sorted(table.sides.items())
-            )
+            labels = [
+                f"{_topic_label(topic, context)} ({'/'.join(played)})"
+                for topic, played in table.sides.items()
+            ]
+            sides = ", ".join(sorted(labels))
             interval = f"{first_ms} to {last_ms} ms"
             return {"kind": "join buffer", "interval": interval, "inputs": sides}
         case SessionWindows(gap_ms):
@@ -101,16 +108,17 @@ def _kind_traits(table: StoredTable) -> dict[str, str]:
     return traits
 
 
-def _type_traits(table: StoredTable) -> dict[str, str]:
+def _type_traits(table: StoredTable, context: Context) -> dict[str, str]:
     """Return what is declared about the keys and values. Changed fields of a class do not count."""
     if isinstance(table, RestingTimers | JoinTable):
         return {}
+    followed = sorted(_topic_label(topic, context) for topic in table.followed)
     traits = {
         "key serializer": _serializer_name(table.key_serializer),
         "value serializer": _serializer_name(table.value_serializer),
         "key type": _form_of(table.key_type),
         "value type": _form_of(table.value_type or table.default),
-        "source topics": ", ".join(sorted(table.followed)) or "none",
+        "source topics": ", ".join(followed) or "none",
     }
     return {name: trait for name, trait in traits.items() if trait}
 
@@ -185,9 +193,10 @@ def _agent(name: str, agent: Any, context: Context, graph: Graph) -> Processor:
 def _callbacks(context: Context, graph: Graph) -> Iterator[Processor]:
     """Yield what tables and aggregates emit by themselves: results, and late records."""
     for source in context.sources():
-        own, used, reached = frozenset({str(source.name)}), [], []
+        own, used, reached = frozenset({str(source.name)}), list[Any](), list[Any]()
         if isinstance(source, StoredTable) and not is_ours(source.callback_function):
-            used, reached = graph.used_by_callback(source), graph.reached_by_callback(source)
+            used = graph.used_by_callback(source)
+            reached = reached_by(source.callback_function, context.sources()) or []
         sends = frozenset(graph.sent_by(source)) | _topics_of(reached)
         if used or sends:
             uses = own | {str(table.name) for table in used}

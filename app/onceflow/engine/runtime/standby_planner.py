@@ -80,7 +80,8 @@ class StandbyPlanner:
         succession.manifest = replace(manifest, allows_calls=allows_calls)
         succession.ancestors = manifest.ancestors
         if predecessor_notes is not None and manifest.carries_state:
-            self._inherit_partition_counts(self._manifest_of(role.other, predecessor_notes))
+            self.describe()
+            self._inherit_partition_counts(self._pairing(role.other, predecessor_notes))
             self.describe()
             match_tables(self._pairing(role.other, predecessor_notes))
 
@@ -95,15 +96,16 @@ class StandbyPlanner:
             )
         return tuple(sorted({tables[name].owner or name for name in rebuild}))
 
-    def _inherit_partition_counts(self, predecessor: Manifest) -> None:
+    def _inherit_partition_counts(self, pairing: Pairing) -> None:
         """Give new internal topics the predecessor's partition counts, which a rescale raises."""
+        predecessor = pairing.active
         rebuilt = set(self._succession.manifest.rebuild) & self._graph.sources_of_tables().keys()
         counts = {
             f"{self._app_id}-{name}": count
             for name, count in predecessor.repartition_counts.items()
         }
-        for name, table in definitions_of(self._context).items():
-            theirs = predecessor.tables.get(source_of(name, table, self._succession.begun.renamed))
+        for name, table in pairing.standby.tables.items():
+            theirs = predecessor.tables.get(source_of(name, table, pairing.names))
             if theirs is not None and name not in rebuilt:
                 counts[table.changelog] = theirs.partitions
         self._declarations.inherited_counts = counts
@@ -153,7 +155,9 @@ class StandbyPlanner:
         names: Mapping[str, str] = succession.begun.renamed
         if is_rollback:
             names = {former: name for name, former in theirs.renamed.items()}
-        return Pairing(succession.manifest, self._manifest_of(other, notes), names, is_rollback)
+        own, active = succession.manifest, self._manifest_of(other, notes)
+        names = {**_generated_names(own, active, (self._app_id, other)), **names}
+        return Pairing(own, active, names, is_rollback)
 
     def plan(self, role: Role, notes: Notes, other_notes: Notes, shared: Collection[str]) -> None:
         """Decide what this version reads and runs in a role that is not simply active.
@@ -193,3 +197,19 @@ class StandbyPlanner:
         succession.allows_calls = deactivation.allows_calls or (
             pairing.is_rollback and pairing.active.allows_calls
         )
+
+
+def _generated_names(own: Manifest, other: Manifest, app_ids: Collection[str]) -> dict[str, str]:
+    """Pair the joins that are named after internal topics, whose names contain the version's id."""
+
+    def neutral(name: str) -> str:
+        for app_id in sorted(app_ids, key=len, reverse=True):
+            name = name.replace(f"{app_id}-", "")
+        return name
+
+    theirs = {neutral(name): name for name, table in other.tables.items() if table.owner}
+    return {
+        name: theirs[neutral(name)]
+        for name, table in own.tables.items()
+        if table.owner and name not in other.tables and neutral(name) in theirs
+    }
