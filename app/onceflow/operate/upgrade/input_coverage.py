@@ -156,9 +156,10 @@ class InputCoverage:
             return False
         starts_ms = [None if comparison is None else comparison.first_start_ms()]
         if closed is not None and (step_ms := trait_ms(table, "window step")):
-            if closed.end_ms is None:
+            if not closed.clocks_ms:
                 return False
-            starts_ms.append(closed.end_ms + step_ms - trait_ms(table, "window size"))
+            end_ms = (min(closed.clocks_ms.values()) - closed.windows.lag_ms) // step_ms * step_ms
+            starts_ms.append(end_ms + step_ms - trait_ms(table, "window size"))
         start_ms = min((each for each in starts_ms if each is not None), default=None)
         if start_ms is None:
             return False

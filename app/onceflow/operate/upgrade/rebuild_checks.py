@@ -131,7 +131,8 @@ class RebuildChecks:
 
     def __init__(self, runtime: Runtime, active: Version, standby: Version) -> None:
         self._runtime = runtime
-        self._active, self._standby = active, standby
+        self._active: Version = active
+        self._standby: Version = standby
         self._versions: Versions | None = None
         self._plan: StandbyPlan | None = None
         self._tables: list[_Table] = []
@@ -387,7 +388,8 @@ class RebuildChecks:
             # Windows may yet close, and leave only those that the input still covers.
             is_hopeless = not table.is_comparable and (is_paused or not has_windows(table.plan))
             cause = f"The input no longer covers the rebuilt table {table.name}: {table.missing}."
-            yield f"{cause}{evidence} {remedy}", bool(differences) or is_hopeless
+            later = " Or cut over when the affected windows have closed." * has_windows(table.plan)
+            yield f"{cause}{evidence} {remedy}{later}", bool(differences) or is_hopeless
         yield from self._lost_corrections(table)
         if self._is_resuming or not differences:
             return
