@@ -14,6 +14,17 @@ from onceflow.errors import ConfigError
 SHARED = frozenset({"orders", "payments", "customers"})
 
 
+def add_refunds(app, out):
+    refunded = app.Table("refunded", default=int)
+    app.Table("rates").follow(app.topic("rates", key_type=str))
+
+    @app.agent(app.topic("refunds", key_type=str), name="refund")
+    async def refund(stream):
+        async for key, cents in stream.items():
+            refunded[key] += cents
+            await out.send(key=key, value=cents)
+
+
 def shop(version, *, window=60, default=int, has_refunds=False, has_join=False, name="balance"):
     app = onceflow.App("shop", version=version, topic_partitions=2)
     orders, payments, out = (
@@ -31,7 +42,7 @@ def shop(version, *, window=60, default=int, has_refunds=False, has_join=False, 
 
     @app.agent(orders, name="count")
     async def count(stream):
-        async for key, _ in stream.items():
+        async for key in stream:
             hourly[key] += key in customers
 
     @app.agent(payments, name="book")
@@ -43,19 +54,11 @@ def shop(version, *, window=60, default=int, has_refunds=False, has_join=False, 
 
     @app.agent(app.join(orders, payments, within=(0, 10), how="left", name="paid"), name="match")
     async def match(stream):
-        async for key, _ in stream.items():
+        async for key in stream:
             matched[key] += 1
 
     if has_refunds:
-        refunded = app.Table("refunded", default=int)
-        app.Table("rates").follow(app.topic("rates", key_type=str))
-
-        @app.agent(app.topic("refunds", key_type=str), name="refund")
-        async def refund(stream):
-            async for key, cents in stream.items():
-                refunded[key] += cents
-                await out.send(key=key, value=cents)
-
+        add_refunds(app, out)
     if has_join:
         balance.join(customers, name="accounts")
     return runtime_of(app)
@@ -145,7 +148,7 @@ def test_a_join_over_carried_tables_begins_at_the_cutover():
 
 def test_after_runs_all_agents_and_carries_nothing():
     found = plan(shop(2, window=30), shop(1), carries_state=False)
-    assert not (found.carried or found.idle_agents or found.skipped)
+    assert (found.carried, found.idle_agents, found.skipped) == ({}, set(), set())
 
 
 def test_a_standby_cannot_begin_to_compute_a_table_whose_input_it_has_skipped():
