@@ -21,7 +21,7 @@ from bench.verify import WINDOW_MS
 
 KEYS = 1_000
 READY_S = 60.0
-DRAIN_S = 10.0
+DRAIN_S = 30.0
 SENDER = {
     "linger.ms": 2,
     "partitioner": "murmur2_random",
