@@ -150,7 +150,7 @@ def plan_standby(pairing: Pairing, flow: Dataflow, period: int) -> StandbyPlan:
         skipped &= _union(each.reads for each in idle)
         skipped -= _union(each.reads | each.through for each in running)
     added = flow.added | (flow.internal - _union(each.sends for each in running))
-    read = {topic for topic in added if _is_read_early(topic, running, flow, computed, tables)}
+    read = frozenset(t for t in added if _is_read_early(t, running, flow, computed, tables))
     sources = {table.source for table in tables.values()}
     return StandbyPlan(
         period=period,
