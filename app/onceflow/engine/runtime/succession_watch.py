@@ -258,6 +258,9 @@ class SuccessionWatch:
     async def _look(self) -> None:
         parts, succession = self._parts, self._succession
         role, topics = succession.heard, [parts.positions.topic]
+        # A plan needs the subscribed topics, which are known once partitions are assigned. If that
+        # happens during this look, the other version's notes are read only by the next one.
+        is_assigned = bool(self._claims)
         if role.stage is not Stage.SPEAKS:
             topics.append(positions_topic(role.other))
         # A claim writes to the topic, and records wait for this look: read without asking first.
@@ -269,8 +272,7 @@ class SuccessionWatch:
             check_not_retired(str(parts.app.conf.id), notes)
             recall_lineage(parts, notes)
             role = max(role, role_in(notes), key=lambda each: each.number)
-        # A plan needs the subscribed topics, which are known once partitions are assigned.
-        is_planning = self._claims and role.stage is not Stage.SPEAKS
+        is_planning = is_assigned and role.stage is not Stage.SPEAKS
         if is_planning and (is_moved or role.stage is not Stage.FINISHES):
             if is_moved:
                 self._other_notes = await self._other.positions_of(role.other).read_notes()
