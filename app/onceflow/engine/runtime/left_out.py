@@ -137,6 +137,8 @@ class LeftOutRecords:
         self._clients = clients
         self._succession = succession
         self._active: DeadLetterReader | None = None
+        self._loaded: object = None
+        """What the active version had published of its lineage when that was read."""
         self._failures: list[Failure] = []
         self._inherited: Notes = {}
         """The lasting notes of the versions that are not active; these do not change."""
@@ -151,8 +153,10 @@ class LeftOutRecords:
         Raises:
             Unreachable: Kafka does not answer; the next call repeats the work.
         """
-        if self._active is None or self._active.version != other:
-            self._active = await self._load(other, other_notes)
+        agents = _with_all_agents(self._succession.names, other_notes)
+        loaded = other, agents, former_versions_of(other_notes)
+        if self._active is None or loaded != self._loaded:
+            self._active, self._loaded = await self._load(other, other_notes), loaded
         new = await self._active.read_on()
         self._failures += new
         lasting = {**self._inherited, **bequest_in(other_notes)}
