@@ -274,7 +274,7 @@ class SuccessionWatch:
             role = max(role, role_in(notes), key=lambda each: each.number)
         is_planning = is_assigned and role.stage is not Stage.SPEAKS
         if is_planning and (is_moved or role.stage is not Stage.FINISHES):
-            if is_moved or not self._other_notes:  # The first claim may have begun meanwhile.
+            if is_moved:
                 self._other_notes = await self._other.positions_of(role.other).read_notes()
             await self._other.refresh(role, self._other_notes)
         self._ends = ends  # unless an error came: then the same is read again
