@@ -1,11 +1,10 @@
-"""``onceflow succession``: lets a new version of an application take over at an exact record."""
+"""``onceflow succession``: the earlier form of ``onceflow upgrade``, without a dry run."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import closing
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -13,11 +12,12 @@ import typer
 from onceflow.cli.option_groups import OutputOption, with_options
 from onceflow.cli.printing import print_result, print_table, print_text, say
 from onceflow.cli.target import AppPath, BrokerOption, operated_app
+from onceflow.cli.upgrade import CutoverFlags, WithCallsOption, print_topics, topics_document
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import Runtime
-    from onceflow.operate.succession import Progress
+    from onceflow.operate.upgrade.status import Progress
 
 app = typer.Typer()
 
@@ -32,8 +32,8 @@ _ROLES = {
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
-    """What is to happen."""
+class Wish(CutoverFlags):
+    """The options of the command."""
 
     switch: Annotated[
         bool,
@@ -50,27 +50,7 @@ class Wish:
             "must be running. Acts immediately; there is no dry run.",
         ),
     ] = False
-    now: Annotated[
-        bool,
-        typer.Option(
-            "--now",
-            help="Do not wait until the window boundaries of both versions coincide. The first new "
-            "windows may then overlap a period that the old version has already emitted.",
-        ),
-    ] = False
-    accept: Annotated[
-        bool,
-        typer.Option(
-            "--accept",
-            help="Cut over even if the new version has dead-letter records that were not replayed, "
-            "if each version has windowed tables or timers that the other lacks, or if session "
-            "windows close earlier in the new version.",
-        ),
-    ] = False
-    bound_s: Annotated[
-        float,
-        typer.Option("--wait", min=1, help="Seconds to wait for the other version to catch up."),
-    ] = 600.0
+    with_calls: WithCallsOption = False
 
 
 @app.command()
@@ -84,22 +64,24 @@ def succession(
 ) -> None:
     """Blue/green upgrade: show status, cut over or roll back.
 
-    Start the new version with 'onceflow worker MODULE:APP --after ID', where ID
-    is the application id of the old version. The new version builds its state
-    in shadow mode, in which its output is discarded. Without --switch or
+    This is the earlier form of 'onceflow upgrade', which shows more and has a
+    dry run. Both work with upgrade_from= and with after=. Without --switch or
     --back, this command only shows the status.
 
     With --switch, the old version stops at a cutover offset in each input
     partition, and the new version emits output from those offsets on. The old
     workers keep running, so that --back can roll back to them.
 
-    --switch and --back act immediately; they have no dry run. If the command is
-    interrupted, run it again. See app/docs/blue-green.md.
+    --switch and --back act immediately; they have no dry run. --back exchanges
+    the roles each time it is run. If the command is interrupted, check the
+    status and run it again. See app/docs/blue-green.md.
 
     Example: onceflow succession shop:app --switch
     """
     if wish.switch and wish.back:
         raise ConfigError("--switch cannot be combined with --back. Nothing was changed.")
+    if wish.with_calls and not wish.back:
+        raise ConfigError("--with-calls applies only together with --back. Nothing was changed.")
     runtime = operated_app(app_path, broker).transport.runtime
     document = asyncio.run(_done(runtime, wish))
     print_result(document, output, print_progress)
@@ -107,26 +89,20 @@ def succession(
 
 async def _done(runtime: Runtime, wish: Wish) -> dict[str, Any]:
     from onceflow.decisions.succession import Stage
-    from onceflow.operate.succession import Switch, accept, progress, refuse, versions_of
+    from onceflow.operate.upgrade.cutover import Cutover
+    from onceflow.operate.upgrade.status import progress
+    from onceflow.operate.upgrade.versions import versions_of
 
-    with closing(await versions_of(runtime)) as versions:
-        found, gap_s = await progress(versions), None
-        own = found.speaker if found.speaker.name == runtime.app.conf.id else found.follower
-        is_due = wish.back or (wish.switch and own.role.stage is not Stage.SPEAKS)
-        if wish.switch and not is_due:
-            say(f"{own.name} is already active.")
-        if is_due:
-            # What the old version gave up while it spoke, its tables have always lacked.
-            letters = 0 if wish.back or wish.accept else await versions.letters()
-            check = accept if wish.accept else partial(refuse, letters=letters)
-            check(found)
-            switch = Switch(versions, say, wish.bound_s, check)
-            if wish.back and found.follower.role.stage is Stage.RESTS:
-                await switch.follow()
-            gap_s = await switch.run(is_now=wish.now)
-            say(f"{found.follower.name} is now active. Output was paused for {gap_s:.1f} s.")
-            found = await progress(versions)
-        return document_of(found, gap_s)
+    own, options = runtime.app.conf.id, wish.options(with_calls=wish.with_calls)
+    wait_s = wish.wait_s if wish.switch and runtime.settings.upgrade_from else 0.0
+    with closing(await versions_of(runtime, wait_s, say)) as versions:
+        gap_s = None
+        if wish.switch and (await versions.look(own)).role.stage is Stage.SPEAKS:
+            say(f"{own} is already active.")
+        elif wish.switch or wish.back:
+            with closing(Cutover(versions, options, say)) as cutover:
+                gap_s = await cutover.run()
+        return document_of(progress(runtime, *await versions.both()), gap_s)
 
 
 def document_of(found: Progress, gap_s: float | None) -> dict[str, Any]:
@@ -137,25 +113,24 @@ def document_of(found: Progress, gap_s: float | None) -> dict[str, Any]:
                 "app": each.name,
                 "role": each.role.stage,
                 "workers": len(each.reports),
-                "unfinished": each.waits_for,
+                "unfinished": each.unfinished,
             }
-            for each in (found.speaker, found.follower)
+            for each in (found.active, found.standby)
         ],
         "partitions": [
             {
                 "topic": at.partition.topic,
                 "partition": at.partition.number,
-                "old": at.speaker,
-                "new": at.follower,
-                "behind": max(0, at.speaker - at.follower),
+                "old": at.active,
+                "new": at.standby,
+                "behind": at.lag,
             }
-            for at in found.places
+            for at in found.inputs
         ],
-        "only_old": found.only_speaker,
-        "only_new": found.only_follower,
-        "counted_twice_s": {
-            name: each / 1000 for name, each in sorted(found.counted_twice_ms.items())
-        },
+        "only_old": found.only_active,
+        "only_new": found.only_standby,
+        "counted_twice_s": {name: each / 1000 for name, each in sorted(found.overlap_ms.items())},
+        **topics_document(found),
         "gap_s": gap_s,
     }
 
@@ -180,6 +155,7 @@ def print_progress(document: dict[str, Any]) -> None:
             print_text(
                 f"windowed tables and timers that only the {kind} version has: {', '.join(names)}"
             )
+    print_topics(document)
     for name, twice_s in document["counted_twice_s"].items():
         print_text(
             f"{name}: the first window after a cutover would overlap {twice_s:.0f} s that the "

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import re
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import typer
 
+from onceflow.cli.option_groups import with_options
 from onceflow.cli.target import AppPath, effective_settings
 from onceflow.elsewhere import INTO
 from onceflow.errors import ConfigError
@@ -34,8 +36,96 @@ LogLevelOption = Annotated[
 ]
 
 
+@dataclass(frozen=True, slots=True)
+class SecondVersion:
+    """The options of a worker that runs next to another version of its application."""
+
+    upgrade_from: Annotated[
+        str | None,
+        typer.Option(
+            "--upgrade-from",
+            metavar="ID",
+            help="Blue/green upgrade: start as the standby of the application with this id, and "
+            "carry its tables over. Use 'onceflow upgrade' to cut over.",
+        ),
+    ] = None
+    rebuild: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--rebuild",
+            metavar="NAME",
+            help="With --upgrade-from: a table or join to compute from the input instead of "
+            "carrying it. Repeat the option for each one.",
+        ),
+    ] = None
+    after: Annotated[
+        str | None,
+        typer.Option(
+            "--after",
+            metavar="ID",
+            help="Like --upgrade-from, but all agents run in shadow mode, and every table is "
+            "computed from the input.",
+        ),
+    ] = None
+    renamed: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--renamed",
+            metavar="NEW=OLD",
+            help="In a blue/green upgrade: a table or agent that has a different name in the old "
+            "version. Repeat the option for each one.",
+        ),
+    ] = None
+    with_calls: Annotated[
+        bool,
+        typer.Option(
+            "--with-calls",
+            help="In shadow mode or with --into: let agents call external services, again for "
+            "every record that is reprocessed. Without it, such a call stops the worker with exit "
+            "code 2.",
+        ),
+    ] = False
+    into: Annotated[
+        str | None,
+        typer.Option(
+            "--into",
+            metavar="SUFFIX",
+            help="Reprocess all input from the beginning into separate outputs. This suffix, such "
+            "as _v2, is appended to the application id, the output topics, and the tables and "
+            "directories of sinks.",
+        ),
+    ] = None
+
+    def variables(self) -> dict[str, str]:
+        """Return the environment variables for the options that were given."""
+        into = self.into
+        modes = {"--into": into, "--upgrade-from": self.upgrade_from, "--after": self.after}
+        given = [name for name, value in modes.items() if value is not None]
+        if len(given) > 1:
+            raise ConfigError(
+                f"{given[0]} cannot be combined with {given[1]}, which is another way to run next "
+                "to the old version. No workers were started. Remove one of the two options."
+            )
+        if into is not None and not re.fullmatch(r"[A-Za-z0-9._-]{1,50}", into):
+            raise ConfigError(
+                "--into needs a suffix of 1 to 50 letters, digits, '.', '_' or '-', such as _v2; "
+                f"got {into!r}. No workers were started."
+            )
+        values = {
+            "ONCEFLOW_UPGRADE_FROM": self.upgrade_from,
+            "ONCEFLOW_REBUILD": ",".join(self.rebuild) if self.rebuild else None,
+            "ONCEFLOW_AFTER": self.after,
+            "ONCEFLOW_RENAMED": ",".join(self.renamed) if self.renamed else None,
+            "ONCEFLOW_SILENT_CALLS": "allow" if self.with_calls else None,
+            INTO: into,
+        }
+        return {name: value for name, value in values.items() if value is not None}
+
+
 @app.command()
+@with_options(SecondVersion)
 def worker(
+    beside: SecondVersion,
     app_path: AppPath,
     *,
     processes: Processes = None,
@@ -48,42 +138,6 @@ def worker(
             "exit. The exit code is 0 only if all of that succeeded.",
         ),
     ] = False,
-    after: Annotated[
-        str | None,
-        typer.Option(
-            "--after",
-            metavar="ID",
-            help="Blue/green upgrade: run in shadow mode as the next version of the application "
-            "with this id. Use 'onceflow succession' to cut over.",
-        ),
-    ] = None,
-    renamed: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--renamed",
-            metavar="NEW=OLD",
-            help="With --after: a table or agent that has a different name in the old version. "
-            "Repeat the option for each one.",
-        ),
-    ] = None,
-    with_calls: Annotated[
-        bool,
-        typer.Option(
-            "--with-calls",
-            help="With --after or --into: allow agents to call external services. The calls are "
-            "repeated for every record that is reprocessed.",
-        ),
-    ] = False,
-    into: Annotated[
-        str | None,
-        typer.Option(
-            "--into",
-            metavar="SUFFIX",
-            help="Reprocess all input from the beginning into separate outputs. This suffix, such "
-            "as _v2, is appended to the application id, the output topics, and the tables and "
-            "directories of sinks.",
-        ),
-    ] = None,
     log_level: LogLevelOption = "info",
 ) -> None:
     """Run workers of an application until SIGTERM or Ctrl-C.
@@ -97,25 +151,7 @@ def worker(
 
     Example: onceflow worker shop:app --processes 4
     """
-    if after is not None:
-        # The application's module reads its settings itself.
-        os.environ["ONCEFLOW_AFTER"] = after
-        if renamed:
-            os.environ["ONCEFLOW_RENAMED"] = ",".join(renamed)
-    if into is not None:
-        if after is not None:
-            raise ConfigError(
-                "--into cannot be combined with --after, which writes to the same outputs as the "
-                "old version. No workers were started. Remove one of the two options."
-            )
-        if not re.fullmatch(r"[A-Za-z0-9._-]{1,50}", into):
-            raise ConfigError(
-                "--into needs a suffix of 1 to 50 letters, digits, '.', '_' or '-', such as _v2; "
-                f"got {into!r}. No workers were started."
-            )
-        os.environ[INTO] = into
-    if after is not None or into is not None:
-        os.environ["ONCEFLOW_SILENT_CALLS"] = "allow" if with_calls else "refuse"
+    os.environ.update(beside.variables())  # The application's module reads its settings itself.
     settings = effective_settings(processes=processes)
     if settings.processes == 1:
         from onceflow.decisions.ending import RunUntil

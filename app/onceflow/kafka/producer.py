@@ -642,8 +642,13 @@ class ToolWriter:
     """Writes as a transactional id that is the tool's own; a context manager."""
 
     def __init__(
-        self, config: ClientConfig, transactional_id: str, batch_bytes: int = _BATCH_BYTES
+        self,
+        config: ClientConfig,
+        transactional_id: str,
+        batch_bytes: int = _BATCH_BYTES,
+        timeout_ms: int = _TIMEOUT_MS,
     ) -> None:
+        self._timeout_ms = timeout_ms
         options = {**config.options, "batch.size": str(batch_bytes)}
         self._config = replace(config, options=options)
         self._id = transactional_id
@@ -655,6 +660,10 @@ class ToolWriter:
     def __exit__(self, *_: object) -> None:
         self._destroy()
 
+    def close(self) -> None:
+        """Give the id up; idempotent."""
+        self._destroy()
+
     @property
     def holds_id(self) -> bool:
         """Whether it can write. If not, take the id over, then read the other runs' records."""
@@ -663,7 +672,7 @@ class ToolWriter:
     def take_over(self) -> None:
         """End what other holders of the id have open; they can write nothing more."""
         self._destroy()
-        self._producer = TransactionalProducer(self._config, self._id, _TIMEOUT_MS)
+        self._producer = TransactionalProducer(self._config, self._id, self._timeout_ms)
         self._producer.init(FENCE_S_MAX)
 
     def write(

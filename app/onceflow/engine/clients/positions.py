@@ -216,6 +216,11 @@ def note_of_pause(agent: str, by: str) -> PositionRecord:
     return record_of(Partition(_PAUSED + agent, 0), KeptPosition(by, 0, "", is_last=False))
 
 
+def paused_in(kept: Mapping[Partition, KeptPosition]) -> frozenset[str]:
+    """Return the names of the paused agents."""
+    return frozenset(name.removeprefix(_PAUSED) for name, _ in kept if name.startswith(_PAUSED))
+
+
 def known_topics(kept: Mapping[Partition, KeptPosition]) -> dict[str, KnownTopic]:
     """Pick the notes about topics out of what the topic has."""
     return {
@@ -294,8 +299,7 @@ class Positions:
     @property
     def paused(self) -> frozenset[str]:
         """The agents that somebody has paused, as this process has read it."""
-        names = (name for name, _ in self._read[1] if name.startswith(_PAUSED))
-        return frozenset(name.removeprefix(_PAUSED) for name in names)
+        return paused_in(self._read[1])
 
     @property
     def end(self) -> int:

@@ -1,47 +1,72 @@
-"""Gives both versions of an application their roles, in one transaction.
+"""Changes the roles of the two versions of an upgrade, in one transaction.
 
-Whoever does it holds the transactional id of the succession. So an earlier one can change nothing
-more, wherever it stands.
+The writer holds the transactional id of the active version, which fences every earlier writer. In a
+chain of versions, all pairs that could change roles include the active one, so they share that id.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
+from typing import Final
 
 from onceflow.decisions.succession import Role, Stage
+from onceflow.decisions.upgrade import Manifest
 from onceflow.engine.clients.context import positions_topic
 from onceflow.engine.clients.positions import record_of
 from onceflow.engine.clients.succession import role_note
+from onceflow.engine.clients.upgrade_notes import Note
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.producer import Outgoing, ToolWriter
 
-
-def roles_id(*versions: str) -> str:
-    """Return the transactional id with which the roles of two versions are written."""
-    return f"{min(versions)}.succession"
+_TIMEOUT_MS: Final = 10_000
+"""Transaction timeout. A command that is killed in a step hides later notes for this long."""
 
 
-def role_writer(config: ClientConfig, *versions: str) -> ToolWriter:
-    """Return what writes the roles of two versions; take its id over before they are read."""
-    return ToolWriter(config, roles_id(*versions))
+def roles_id(version: str) -> str:
+    """Return the transactional id with which roles are changed while a version is active."""
+    return f"{version}.succession"
 
 
-def give_roles(writer: ToolWriter, roles: Mapping[str, Role], stages: Mapping[str, Stage]) -> None:
+def take_roles(
+    config: ClientConfig, active: str, standby: str, manifest: Manifest | None
+) -> ToolWriter:
+    """Fence all other writers of roles, and return the new one. Blocks; read the roles afterwards.
+
+    Release c43723ae uses the id of the version whose name sorts first. That id is always fenced,
+    and it is the one to hold if the active version has no ``manifest``, as on that release.
+    """
+    former = min(active, standby)
+    holder = former if manifest is None else active
+    if holder != former:
+        with ToolWriter(config, roles_id(former)) as fence:
+            fence.take_over()
+    with ExitStack() as undo:
+        writer = undo.enter_context(ToolWriter(config, roles_id(holder), timeout_ms=_TIMEOUT_MS))
+        writer.take_over()
+        undo.pop_all()
+    return writer
+
+
+def give_roles(
+    writer: ToolWriter,
+    roles: Mapping[str, Role],
+    stages: Mapping[str, Stage],
+    notes: Mapping[str, Iterable[Note]] | None = None,
+) -> None:
     """Change the stages of both versions. Blocks; raises as `ToolWriter.write`.
 
     Args:
-        writer: as `role_writer` returned it.
-        roles: the present ones, by application.
-        stages: the next ones.
+        writer: as `take_roles` returned it.
+        roles: the current roles, by application id. The new ones get a higher number.
+        stages: the new stages.
+        notes: further notes for each version. They precede its role, so that a reader that sees
+            the role also sees them.
     """
-    number = max([role.number for role in roles.values()]) + 1
+    number = max(role.number for role in roles.values()) + 1
     names = sorted(stages)
-    others = dict(zip(names, reversed(names), strict=True))
     writer.write(
-        Outgoing(
-            positions_topic(name),
-            0,
-            *record_of(*role_note(Role(stages[name], others[name], number))),
-        )
-        for name in names
+        Outgoing(positions_topic(name), 0, *record_of(*note))
+        for name, other in zip(names, reversed(names), strict=True)
+        for note in (*(notes or {}).get(name, ()), role_note(Role(stages[name], other, number)))
     )

@@ -16,8 +16,9 @@ from onceflow.decisions import epoch_events as ev
 from onceflow.decisions.succession import ALONE, SILENT, Role, Stage
 from onceflow.elsewhere import app_beside
 from onceflow.engine.clients.context import positions_topic
-from onceflow.engine.clients.roles import give_roles, role_writer
+from onceflow.engine.clients.roles import give_roles, take_roles
 from onceflow.engine.clients.succession import Begun, begun_in, role_in
+from onceflow.engine.clients.upgrade_notes import manifest_in
 from onceflow.engine.records.input import HeldBy
 from onceflow.engine.runtime.left_out import recall_lineage
 from onceflow.engine.runtime.other_version import OtherVersion
@@ -299,15 +300,15 @@ class SuccessionWatch:
     async def _take_back(self, other: str) -> None:
         """Become active again, because the command that began the cutover has gone."""
         own = str(self._parts.app.conf.id)
-        with role_writer(self._parts.clients.config, own) as writer:
-            try:
-                await asyncio.to_thread(writer.take_over)
+        config, manifest = self._parts.clients.config, manifest_in(self._parts.positions.seen)
+        try:
+            with await asyncio.to_thread(take_roles, config, own, other, manifest) as writer:
                 role = role_in(await self._parts.positions.read_notes())
                 if role.stage is Stage.FINISHES and role.other == other:
                     stages = {own: Stage.SPEAKS, other: Stage.FOLLOWS}
                     await asyncio.to_thread(give_roles, writer, {own: role}, stages)
-            except OnceflowError as error:  # another worker of this application does it
-                self._parts.trouble.note(error)
+        except OnceflowError as error:  # another worker of this application does it
+            self._parts.trouble.note(error)
 
     def _hear(self, role: Role) -> None:
         """Go by a role from the next epoch on."""

@@ -62,6 +62,8 @@ class Work(Enum):
     """The active version processes input that the standby has already passed."""
     DRAIN = auto()
     """A version processes its own internal topic."""
+    BEGIN_COPY = auto()
+    """The standby records its first position in a changelog, which may be empty."""
     COPY = auto()
     """The standby copies the changelog of a carried table."""
 
@@ -71,6 +73,7 @@ _CAUSES: Final = {
     Work.SKIP: "{standby} has not yet adopted the offsets of {active}",
     Work.OVERTAKE: "{standby} is ahead of {active}, so records would have output in neither",
     Work.DRAIN: "{subject} has not drained its internal topics",
+    Work.BEGIN_COPY: "{standby} has not yet recorded a copy position for table {subject}",
     Work.COPY: "{standby} has not yet copied the whole changelog of table {subject}",
 }
 
@@ -107,7 +110,7 @@ class BacklogReader:
         open_ended = [*internal, *await self._copy_positions(standby)]
         partitions = {each.partition for each in open_ended}
         ends = await self._admin.end_offsets(partitions) if partitions else {}
-        closed = [each._replace(end=ends[each.partition]) for each in open_ended]
+        closed = [each._replace(end=max(each.end, ends[each.partition])) for each in open_ended]
         return [
             each for each in (*_input_ranges(active, standby), *closed) if each.start < each.end
         ]
@@ -122,17 +125,19 @@ class BacklogReader:
             topic = topics.get(table.source_changelog)
             for number in range(0 if topic is None else topic.partition_count):
                 source = Partition(table.source_changelog, number)
-                at, start = copy_position_in(standby.notes, source, plan.period), 0
+                at = copy_position_in(standby.notes, source, plan.period)
                 if at is not None and is_same_topic(at.topic_id, topics[source.topic].topic_id):
-                    start = at.offset
-                found.append(Backlog(Work.COPY, name, source, start, start))
+                    found.append(Backlog(Work.COPY, name, source, at.offset, at.offset))
+                else:
+                    found.append(Backlog(Work.BEGIN_COPY, name, source, 0, 1))
         return found
 
     async def with_records(self, ranges: Iterable[Backlog]) -> list[Backlog]:
         """Return the ranges that contain a committed record, or may once a transaction ends."""
         ranges = [each for each in ranges if each.start < each.end and each not in self._empty]
-        # A skipped offset is copied exactly. Its records may have been deleted long ago.
-        unknown = {each.partition: each for each in ranges if each.work is not Work.SKIP}
+        # These are settled by an exact offset or a note, whether or not there are records.
+        exact = {Work.SKIP, Work.BEGIN_COPY}
+        unknown = {each.partition: each for each in ranges if each.work not in exact}
         stable = await self._admin.last_stable_offsets(unknown) if unknown else {}
         decided = {p: each for p, each in unknown.items() if each.end <= stable[p]}
         if decided:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from contextlib import closing
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from onceflow.decisions.marker import Handover, KeptPosition, parse
@@ -17,6 +18,7 @@ from onceflow.engine.clients.context import positions_topic
 from onceflow.engine.clients.positions import fold_positions, known_topics
 from onceflow.engine.clients.succession import Begun, Report, begun_in, reports_in, role_in
 from onceflow.engine.clients.upgrade_notes import Notes, manifest_in, plan_in
+from onceflow.engine.runtime.retired import check_not_retired
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX, Partition
@@ -50,7 +52,7 @@ class Version(NamedTuple):
     begun: Begun
     reports: Mapping[str, Report]
     committed: Mapping[Partition, Committed]
-    notes: Notes = {}
+    notes: Notes = MappingProxyType({})
     assigned: frozenset[Partition] = frozenset()
     members: int = 0
 
@@ -68,7 +70,7 @@ class Version(NamedTuple):
 
     @property
     def topics(self) -> set[str]:
-        """The topics that it reads. A group also keeps offsets of topics that it no longer reads."""
+        """The topics that it reads. Its group may also keep offsets of former inputs."""
         return {partition.topic for partition in self.assigned or self.committed}
 
     @property
@@ -216,6 +218,8 @@ class Versions:
         Raises:
             ConfigError: a third version is involved, or the upgrade was finished.
         """
+        for version in (active, standby):
+            check_not_retired(standby.name, version.notes)
         stage, other = active.role.stage, active.role.other
         if stage in SILENT:
             current = await self._active_behind(active)
@@ -272,12 +276,19 @@ async def versions_of(
     """
     own, predecessor = str(runtime.app.conf.id), runtime.settings.predecessor
     notes, until_s = await read_notes(runtime, own), env.monotonic() + wait_s
-    if predecessor and wait_s and _is_new(notes) and await read_notes(runtime, predecessor):
+    if (
+        predecessor
+        and wait_s
+        and _is_new(notes)
+        and (old := await read_notes(runtime, predecessor))
+    ):
+        check_not_retired(own, old)
         if say is not None:
             say(f"Waiting: no worker of {own} has claimed its partitions yet.")
-        while _is_new(notes) and env.monotonic() < until_s:
+        while not _has_started(notes) and env.monotonic() < until_s:
             await asyncio.sleep(_START_POLL_S)
             notes = await read_notes(runtime, own)
+    check_not_retired(own, notes)
     role = role_in(notes)
     if not role.other:
         raise ConfigError(
@@ -295,6 +306,12 @@ async def versions_of(
     if role.stage in SILENT:
         return Versions(runtime, role.other, own)
     return Versions(runtime, own, role.other)
+
+
+def _has_started(notes: Notes) -> bool:
+    """Return whether a version has claimed partitions and, as a standby, published its plan."""
+    is_planning = role_in(notes).stage in SILENT and manifest_in(notes) and not plan_in(notes)
+    return not _is_new(notes) and not is_planning
 
 
 def _is_new(notes: Notes) -> bool:
