@@ -88,7 +88,7 @@ class InputCoverage:
             if partition.topic in table.inputs and partition in standby
         }
         places = _described(ranges)
-        return places and f"Kafka has deleted {places} before it read them"
+        return places and f"Kafka has deleted {places}, which it has not read"
 
     async def missing(
         self,

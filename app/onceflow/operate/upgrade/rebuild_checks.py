@@ -345,8 +345,8 @@ class RebuildChecks:
         if unreadable := self._coverage.unreadable(table.plan):
             report.blockers.append(
                 f"{self._standby.name} cannot bring table {table.name} up to date: {unreadable}. "
-                "Raise the retention of the input, and start a new version with upgrade_from= that "
-                "carries the table."
+                "To run this code, deploy it as a new version that carries the table over with "
+                "upgrade_from=."
             )
         if not table.plan.source and table.missing:
             report.warnings.append(
