@@ -46,7 +46,11 @@ SOURCES = {
         "operate.dead_letters_replay:Readiness",
         "`reset`": "cli.reset:document_of operate.reset:Again",
         "`rescale`": "cli.rescale:document_of",
-        "`succession`": "cli.succession:document_of decisions.succession:Stage",
+        "`succession`": "cli.succession:document_of cli.upgrade:topics_document "
+        "decisions.succession:Stage",
+        "`upgrade status`": "cli.upgrade:document_of,table_document,topics_document "
+        "decisions.upgrade:Treatment",
+        "`upgrade cutover`, `upgrade rollback`": "cli.upgrade:outcome_of",
         "`txn list`": "cli.txn_doing:listed",
         "Transaction": "cli.txn_doing:summary_of "
         "coordinator.vocabulary:HeuristicNote,TxnState,TxnStanding,Decision",

@@ -124,35 +124,6 @@ class Closed(NamedTuple):
         return None if end_ms is None else end_ms + windows.lag_ms
 
 
-class Standing(NamedTuple):
-    """What is known of an application at one moment.
-
-    Fields:
-        role: that it has.
-        is_done: whether all of its workers know the role and have done what it asks for.
-        is_read: whether its own topics are read to their end, and the input up to the point.
-    """
-
-    role: Role
-    is_done: bool = False
-    is_read: bool = False
-
-
-def next_stages(speaker: Standing, follower: Standing) -> tuple[Stage, Stage] | None:
-    """Return the stages that follow in a switch; None while one has to wait, or if it is over."""
-    match speaker.role.stage, follower.role.stage:
-        case (Stage.SPEAKS, Stage.FOLLOWS):
-            return Stage.FINISHES, Stage.FOLLOWS
-        case (Stage.FINISHES, Stage.FOLLOWS):
-            is_over = speaker.is_done and speaker.is_read and follower.is_read
-            return (Stage.FINISHES, Stage.READY) if is_over else None
-        case (Stage.FINISHES, Stage.READY):
-            is_over = follower.is_done and follower.is_read
-            return (Stage.RESTS, Stage.SPEAKS) if is_over else None
-        case _:
-            return None
-
-
 def counted_twice_ms(speaker: Closed, windows: Windows) -> int:
     """Return how much time a row has that the old version has closed already.
 

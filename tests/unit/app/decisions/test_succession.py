@@ -1,49 +1,14 @@
-"""A new version of an application takes over: the steps, and which windows each version tells."""
+"""Which windows each version of a blue/green upgrade emits."""
 
 from __future__ import annotations
 
 from random import Random
 
-import pytest
-
 from onceflow.decisions.succession import (
-    ALONE,
     Closed,
-    Role,
-    Stage,
-    Standing,
     Windows,
     counted_twice_ms,
-    next_stages,
 )
-
-SPEAKS, FINISHES, FOLLOWS, READY, RESTS = Stage
-
-
-def standing(stage, *, is_done=True, is_read=True):
-    return Standing(Role(stage, "other", 3), is_done, is_read)
-
-
-def test_the_steps_of_a_switch():
-    assert next_stages(standing(SPEAKS), standing(FOLLOWS)) == (FINISHES, FOLLOWS)
-    assert next_stages(standing(FINISHES), standing(FOLLOWS)) == (FINISHES, READY)
-    assert next_stages(standing(FINISHES), standing(READY)) == (RESTS, SPEAKS)
-    assert next_stages(standing(RESTS), standing(SPEAKS)) is None
-    assert next_stages(Standing(ALONE), Standing(ALONE)) is None
-
-
-@pytest.mark.parametrize(
-    ("speaker", "follower"),
-    [
-        (standing(FINISHES, is_done=False), standing(FOLLOWS)),
-        (standing(FINISHES, is_read=False), standing(FOLLOWS)),
-        (standing(FINISHES), standing(FOLLOWS, is_read=False)),
-        (standing(FINISHES), standing(READY, is_done=False)),
-        (standing(FINISHES), standing(READY, is_read=False)),
-    ],
-)
-def test_a_step_waits_for_what_is_left(speaker, follower):
-    assert next_stages(speaker, follower) is None
 
 
 def ends(clock_ms, windows):

@@ -1,0 +1,168 @@
+"""What a cutover waits for, and what it is refused for."""
+
+from __future__ import annotations
+
+from importlib import import_module
+
+import pytest
+
+import onceflow
+from onceflow.cli.upgrade import topics_document
+from onceflow.cli.worker import SecondVersion
+from onceflow.decisions.marker import Handover, KeptPosition, Marker
+from onceflow.decisions.succession import Closed, Role, Stage, Windows
+from onceflow.decisions.upgrade import Manifest, StandbyPlan, TableDefinition, TablePlan, Treatment
+from onceflow.engine.clients.succession import Begun, Report, names_of
+from onceflow.engine.clients.upgrade_notes import manifest_note, plan_note
+from onceflow.errors import ConfigError, DataAtRisk
+from onceflow.ids import Partition
+from onceflow.kafka.offsets import Committed
+from onceflow.operate.upgrade.backlog import (
+    Backlog,
+    Work,
+    busy_workers,
+    describe_backlog,
+    input_offsets,
+    missing_workers,
+)
+from onceflow.operate.upgrade.cutover import Direction, is_due
+from onceflow.operate.upgrade.status import definition_risks, progress, refuse
+from onceflow.operate.upgrade.versions import Version
+
+OLD, NEW = Begun(), Begun("shop", renamed={"stays": "visits", "shop2.count": "shop.count"})
+WORKER = "0123456789abcdef"
+ORDERS, REFUNDS = Partition("orders", 0), Partition("refunds", 0)
+PLAIN = TableDefinition("changelog", 1, {"kind": "table"})
+
+
+def version(name, role, begun, offsets, notes=(), closed=None, handover=Handover.HELD):
+    """A version with one worker, which owns the partitions with offsets and has reported."""
+    marker = Marker(WORKER, 1, released=handover).encode()
+    committed = {partition: Committed(offset, marker) for partition, offset in offsets.items()}
+    reports = {WORKER: Report(WORKER, role.number, is_done=True, closed=closed or {})}
+    return Version(name, role, begun, reports, committed, dict(notes), frozenset(offsets), 1)
+
+
+def old(offsets=None, **more):
+    return version("shop", Role(Stage.SPEAKS, "shop-v2", 3), OLD, offsets or {ORDERS: 9}, **more)
+
+
+def new(offsets=None, **more):
+    return version("shop-v2", Role(Stage.FOLLOWS, "shop", 3), NEW, offsets or {ORDERS: 9}, **more)
+
+
+def compared(active, standby):
+    app = onceflow.App("shop", version=2, broker="onceflow://127.0.0.1:1")
+    return progress(app.transport.runtime, active, standby)
+
+
+def risks(active, standby):
+    return "\n".join(definition_risks(compared(active, standby)))
+
+
+def windows(name, step_ms=1_000):
+    return {name: Closed(Windows(0, step_ms), 1, {0: 3_000})}
+
+
+def test_both_versions_find_the_names_of_the_other_one():
+    assert names_of(OLD, "shop-v2", NEW) == {"visits": "stays", "shop.count": "shop2.count"}
+    assert names_of(NEW, "shop", OLD) == {"stays": "visits", "shop2.count": "shop.count"}
+
+
+def test_windows_that_may_have_been_renamed_block_a_cutover_but_no_rollback():
+    first, second = old(closed=windows("hours")), new(closed=windows("days"))
+    assert "hours, and only shop-v2 has days" in risks(first, second)
+    assert not risks(second, first)
+    assert not risks(first, new())
+    assert not risks(old(closed=windows("visits")), new(closed=windows("stays")))
+
+
+@pytest.mark.parametrize(("kind", "is_refused"), [("table", True), ("sets", False)])
+def test_a_dropped_and_a_new_table_of_one_definition_block_a_cutover(kind, is_refused):
+    table = TablePlan(Treatment.NEW, TableDefinition("other", 1, {"kind": kind}))
+    plan = plan_note(StandbyPlan(tables={"credit": table}, dropped=("balance",)))
+    active = old(notes=[manifest_note(Manifest({"balance": PLAIN}))])
+    standby = new(notes=[manifest_note(Manifest(carries_state=True)), plan])
+    assert ("credit=balance" in risks(active, standby)) == is_refused
+
+
+def test_sessions_that_close_earlier_block_a_cutover():
+    found = compared(old(), new())._replace(cut_sessions=("visits",))
+    with pytest.raises(DataAtRisk, match=r"(?s)visits close earlier in shop-v2.*--accept"):
+        refuse("shop", definition_risks(found))
+
+
+def test_an_agent_that_is_paused_only_in_the_active_version_blocks_a_cutover():
+    def paused(agent):
+        return [(Partition(f"paused {agent}", 0), KeptPosition("ann", 0, "", is_last=False))]
+
+    assert "shop2.count" in risks(old(notes=paused("shop.count")), new())
+    assert not risks(old(notes=paused("shop.count")), new(notes=paused("shop2.count")))
+
+
+@pytest.mark.parametrize(
+    ("treatment", "overlap_ms"), [(Treatment.REBUILT, {"hours": 1_000}), (Treatment.CARRIED, {})]
+)
+def test_only_computed_windows_can_overlap(treatment, overlap_ms):
+    plan = plan_note(StandbyPlan(tables={"hours": TablePlan(treatment, PLAIN)}))
+    standby = new(notes=[plan], closed=windows("hours", 2_000))
+    assert compared(old(closed=windows("hours")), standby).overlap_ms == overlap_ms
+
+
+def test_a_topic_that_the_standby_has_not_claimed_has_cutover_offsets():
+    active = old({ORDERS: 9, REFUNDS: 4})
+    standby = new()._replace(assigned=frozenset({ORDERS, REFUNDS}))
+    assert input_offsets(active, standby) == [(ORDERS, 9, 9), (REFUNDS, 4, 0)]
+    (cause,) = missing_workers(active, standby)
+    assert "no worker of shop-v2 has claimed refunds[0]" in cause
+
+
+def test_topics_of_one_version_have_no_cutover_offsets_and_are_named():
+    active = old({ORDERS: 9, Partition("legacy", 0): 1})
+    plan = plan_note(StandbyPlan(deferred=frozenset({"refunds"})))
+    found = compared(active, new({ORDERS: 9, REFUNDS: 0}, notes=[plan]))
+    assert found.inputs == [(ORDERS, 9, 9)]
+    assert [*topics_document(found).values()] == [["refunds"], [], ["legacy"]]
+    without_plan = compared(active, new({ORDERS: 9, REFUNDS: 0}))
+    assert topics_document(without_plan)["consumed_topics"] == ["refunds"]
+
+
+def test_a_standby_needs_running_workers_and_a_plan():
+    assert not missing_workers(old(), new())
+    assert missing_workers(old(), new()._replace(members=0)) == ["no worker of shop-v2 is running"]
+    assert "has claimed orders[0]" in missing_workers(old(handover=Handover.RELEASED), new())[0]
+    assert "not yet published" in missing_workers(old(), new(notes=[manifest_note(Manifest())]))[0]
+
+
+def test_causes_name_workers_partitions_and_offsets():
+    draining = old()._replace(role=Role(Stage.FINISHES, "shop-v2", 4))
+    assert [*busy_workers(draining, draining.unfinished)] == [
+        f"worker {WORKER} of shop (orders[0]) has not acknowledged the cutover request"
+    ]
+    backlog = [Backlog(Work.COPY, "balance", Partition("log", n), 5, 7) for n in range(7)]
+    (cause,) = describe_backlog(old(), new(), backlog)
+    assert "table balance, with a lag of 14: log[0] at offset 5 of 7, " in cause
+    assert cause.endswith("and 2 more")
+
+
+def test_a_repeated_cutover_or_rollback_has_nothing_to_do():
+    assert [is_due(each, old(), new()) for each in (Direction.NEW, Direction.OLD)] == [True, False]
+    assert [is_due(each, new(), old()) for each in (Direction.NEW, Direction.OLD)] == [False, True]
+
+
+def test_worker_options_set_only_what_was_given():
+    assert SecondVersion(after="shop").variables() == {"ONCEFLOW_AFTER": "shop"}
+    assert SecondVersion(with_calls=True).variables() == {"ONCEFLOW_SILENT_CALLS": "allow"}
+    assert SecondVersion("shop", ["a", "b"], renamed=["a=c"]).variables() == {
+        "ONCEFLOW_UPGRADE_FROM": "shop",
+        "ONCEFLOW_REBUILD": "a,b",
+        "ONCEFLOW_RENAMED": "a=c",
+    }
+    with pytest.raises(ConfigError, match="--upgrade-from cannot be combined with --after"):
+        SecondVersion("shop", after="shop").variables()
+
+
+def test_the_former_module_has_its_names():
+    former = import_module("onceflow.operate.succession")
+    names = "Place Version Versions Progress progress versions_of Switch accept refuse"
+    assert all(hasattr(former, name) for name in names.split())
