@@ -176,6 +176,7 @@ def stopped_app(app_path: str, broker: str | None, reach: Reach) -> tuple[Any, l
     from onceflow.cli.txn_doing import listed
     from onceflow.coordinator.vocabulary import TxnStanding
     from onceflow.engine.adapter.agent import Agent
+    from onceflow.engine.runtime.runtime import runtime_of
     from onceflow.operate.rescale_doing import has_guard
 
     found = operated_app(app_path, broker)
@@ -184,6 +185,7 @@ def stopped_app(app_path: str, broker: str | None, reach: Reach) -> tuple[Any, l
     if not has_participants or asyncio.run(has_guard(found)):
         return found, []
     document = reach.ask(found, lambda options: listed(options, found, [TxnStanding.OPEN]))
+    runtime_of(found).clients.renew_admin()
     return found, [each["id"] for each in document["transactions"]]
 
 

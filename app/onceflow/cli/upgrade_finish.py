@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from onceflow.cli.option_groups import ExecuteOption, OutputOption
+from onceflow.cli.option_groups import ExecuteOption, OutputOption, with_options
 from onceflow.cli.printing import print_result, print_text, say
 from onceflow.cli.target import AppPath, BrokerOption, operated_app
 
@@ -17,9 +17,10 @@ if TYPE_CHECKING:
     from onceflow.operate.upgrade.finish import FinishPlan
 
 
-def finish(
-    app_path: AppPath,
-    *,
+@dataclass(frozen=True, slots=True)
+class FinishFlags:
+    """Which versions are removed, and what may be lost with them."""
+
     abandon: Annotated[
         bool,
         typer.Option(
@@ -27,7 +28,7 @@ def finish(
             help="Give up an upgrade before its cutover: remove the new version, which has never "
             "been active.",
         ),
-    ] = False,
+    ] = False
     only: Annotated[
         str,
         typer.Option(
@@ -36,7 +37,7 @@ def finish(
             help="Remove only the version with this application id.",
             show_default=False,
         ),
-    ] = "",
+    ] = ""
     accept: Annotated[
         bool,
         typer.Option(
@@ -44,7 +45,14 @@ def finish(
             help="Proceed although dead-letter records were not replayed, which deletes them, or "
             "although a sink cannot be checked.",
         ),
-    ] = False,
+    ] = False
+
+
+@with_options(FinishFlags)
+def finish(
+    flags: FinishFlags,
+    app_path: AppPath,
+    *,
     execute: ExecuteOption = False,
     broker: BrokerOption = None,
     output: OutputOption = "table",
@@ -65,7 +73,7 @@ def finish(
     from onceflow.operate.upgrade import finish as finishing
 
     runtime = runtime_of(operated_app(app_path, broker))
-    options = finishing.FinishOptions(abandon, accept, only)
+    options = finishing.FinishOptions(flags.abandon, flags.accept, flags.only)
     plan = asyncio.run(finishing.plan_finish(runtime, options))
     if execute:
         asyncio.run(finishing.finish(runtime, plan, say))

@@ -265,12 +265,6 @@ async def letter_box_of(runtime: Runtime, family: Family, version: str) -> Lette
     )
 
 
-def count_left(box: LetterBox) -> int:
-    """Return how many letters were not sent back. Blocks."""
-    notes = box.notes()
-    return sum([each.place not in notes for each in box.letters(None, lambda _read, _left: None)])
-
-
 class Fate(StrEnum):
     """What happens to a late record."""
 

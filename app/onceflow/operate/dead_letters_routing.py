@@ -6,7 +6,6 @@ version that is active now, and a record that failed in shadow mode only to its 
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -101,7 +100,7 @@ class Routing:
         """Return a version's repartition topics, by their name without its id and their size."""
         manifest, known = manifest_in(self.family.notes[version]), self._topics[version]
         return {
-            (re.sub(f"^({re.escape(version)}-)+", "", name), known[name].partition_count): name
+            (name.removeprefix(f"{version}-"), known[name].partition_count): name
             for name in (() if manifest is None else manifest.repartition_topics)
             if name in known
         }

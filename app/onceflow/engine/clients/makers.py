@@ -74,6 +74,10 @@ class AdminAccess:
             self._admin = self.makers.admin(self.config)
         return self._admin
 
+    def renew_admin(self) -> None:
+        """Let the next request create another admin client, for a command that has closed it."""
+        self._admin = None
+
     async def answered(self, ask: Callable[[], Awaitable[T]], until_s: float = math.inf) -> T:
         """Repeat a request until Kafka answers; nothing is at risk meanwhile."""
         while True:
