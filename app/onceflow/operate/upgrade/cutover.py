@@ -198,7 +198,10 @@ class Cutover:
         found = await self._take_control()
         if found is None:
             return True
-        await self._check(found)
+        if self._options.accept:
+            accept(definition_risks(found), self._say)
+        else:  # Warnings are premature while the standby may be far behind.
+            refuse(found.active.name, (await self._checks.run(found)).blockers)
         await self._assign(Stage.SPEAKS, Stage.FOLLOWS, self._call_permission(found.standby))
         requested = self._number
         if not self._options.accept:
@@ -276,7 +279,6 @@ class Cutover:
 
     async def _check(self, found: Progress, *, is_paused: bool = False) -> None:
         if self._options.accept:
-            accept([] if is_paused else definition_risks(found), self._say)
             return
         risks = await self._checks.run(found, is_paused=is_paused)
         for warning in risks.warnings:
