@@ -237,19 +237,21 @@ class Cutover:
             return await self._look()
         return progress(versions.runtime, active, standby)
 
-    async def _look(self, stability: Stability = Stability.LATEST) -> Progress:
-        """Read both versions, and make sure that they have the roles that this command gave."""
+    async def _look(self) -> Progress:
+        return await self._verified(*await self._versions.both())
+
+    async def _look_while_paused(self, stability: Stability) -> Progress:
+        """Read both versions concurrently; ``stability`` applies to the cutover offsets."""
         versions = self._versions
-        if stability is Stability.LATEST:
-            active, standby = await versions.both()
-        else:
-            # Both reads must end before an error is raised, because they use the same clients.
-            reads = [
-                asyncio.ensure_future(versions.look(versions.active, stability, 0)),
-                asyncio.ensure_future(versions.look(versions.standby, Stability.LATEST, 0)),
-            ]
-            await asyncio.wait(reads)
-            active, standby = await asyncio.gather(*reads)
+        active = asyncio.ensure_future(versions.look(versions.active, stability, patience_s=0))
+        standby = asyncio.ensure_future(versions.look(versions.standby, patience_s=0))
+        # A read must not outlive an error of the other one, because the next read uses its clients.
+        await asyncio.wait([active, standby])
+        return await self._verified(*await asyncio.gather(active, standby))
+
+    async def _verified(self, active: Version, standby: Version) -> Progress:
+        """Compare the versions, provided that they still have the roles that this command gave."""
+        versions = self._versions
         if {active.role.number, standby.role.number} != {self._number}:
             self._release_id()
             raise OnceflowError(
@@ -359,7 +361,7 @@ class Cutover:
     async def _settle(self) -> Progress:
         """Wait until both versions have stopped at the cutover offsets, with nothing left to do."""
         while True:
-            found = await self._look(Stability.STABLE)
+            found = await self._look_while_paused(Stability.LATEST)
             active, standby = found.active, found.standby
             if not (causes := _unfinished(found)):
                 backlog = await self._backlog.ranges(active, standby)
@@ -368,7 +370,7 @@ class Cutover:
                 )
             if not causes:
                 # Reports are read before offsets. A worker may have taken up new work in between.
-                again = await self._look(Stability.STABLE)
+                again = await self._look_while_paused(Stability.STABLE)
                 causes = _unfinished(again) or _moving(found, again)
                 if not causes:
                     return again
