@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -93,7 +93,7 @@ async def _done(runtime: Runtime, wish: Wish) -> dict[str, Any]:
     from onceflow.operate.upgrade.status import progress
     from onceflow.operate.upgrade.versions import versions_of
 
-    own, options = runtime.app.conf.id, wish.options(with_calls=wish.with_calls)
+    own, options = runtime.app.conf.id, replace(wish.options(), with_calls=wish.with_calls)
     wait_s = wish.wait_s if wish.switch and runtime.settings.upgrade_from else 0.0
     with closing(await versions_of(runtime, wait_s, say)) as versions:
         gap_s = None

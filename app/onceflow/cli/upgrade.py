@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -64,11 +64,11 @@ class CutoverFlags:
         typer.Option("--wait", min=1, help="Seconds to wait for the other version to catch up."),
     ] = 600.0
 
-    def options(self, *, with_calls: bool = False) -> CutoverOptions:
+    def options(self) -> CutoverOptions:
         """Return the options as ``operate.upgrade.cutover`` takes them."""
         from onceflow.operate.upgrade.cutover import CutoverOptions
 
-        return CutoverOptions(self.accept, self.now, self.wait_s, with_calls)
+        return CutoverOptions(self.accept, self.now, self.wait_s)
 
 
 @app.command()
@@ -154,7 +154,8 @@ def rollback(
 
     command = _execute if execute else _dry_run
     runtime = operated_app(app_path, broker).transport.runtime
-    asyncio.run(command(runtime, Direction.OLD, flags.options(with_calls=with_calls), output))
+    options = replace(flags.options(), with_calls=with_calls)
+    asyncio.run(command(runtime, Direction.OLD, options, output))
 
 
 app.command()(finish)
