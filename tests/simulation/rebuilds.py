@@ -121,8 +121,8 @@ def every_kind(app):
 
     @app.agent(payments, name="slide")
     async def slide(stream):
-        async for key, _ in stream.items():
-            sliding[key] += 1
+        async for key, cents in stream.items():
+            sliding[key] += cents
 
     @app.agent(app.join(payments, deposits, within=(0, 1), grace=1, how="left"), name="match")
     async def match(stream):

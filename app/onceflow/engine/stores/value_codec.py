@@ -7,6 +7,7 @@ from contextlib import suppress
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
+import orjson
 from faust.exceptions import ValueDecodeError
 from faust.types import ModelT
 
@@ -17,6 +18,7 @@ from onceflow.engine.records.declared import dumps_value
 from onceflow.engine.records.json_codec import is_json
 from onceflow.engine.records.json_notes import (
     has_more_than_model,
+    is_noted,
     note_behind,
     read_value,
     restored,
@@ -85,6 +87,9 @@ class ValueCodec:
 
 _CLASS_NAME = re.compile(rb',?"__faust":\{"ns":"[^"]*"\}')
 
+_UNUSUAL_NUMBER = re.compile(rb"\d(?:\.0\b|e|\d{18})")
+"""Matches floats that may be whole numbers, and integers that orjson reads as floats."""
+
 
 def comparable(row: bytes) -> bytes:
     """Return bytes that are the same for equal values, without using the table's declaration.
@@ -93,7 +98,12 @@ def comparable(row: bytes) -> bytes:
     do not count. A row that is not JSON is returned unchanged.
     """
     try:
-        value = read_json(_CLASS_NAME.sub(b"", row))
+        text = _CLASS_NAME.sub(b"", row)
+        if not is_noted(row):
+            ordered = orjson.dumps(orjson.loads(text), option=orjson.OPT_SORT_KEYS)
+            if not _UNUSUAL_NUMBER.search(ordered):
+                return ordered
+        value = read_json(text)
         if (note := note_behind(row)) is not None:
             with suppress(ValueDecodeError, LookupError):  # the note refers to a model
                 value = restored(value, note)

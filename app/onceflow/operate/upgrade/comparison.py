@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from hashlib import blake2b
 from itertools import chain
+from operator import eq
 from typing import Any, Final, NamedTuple
 
 from onceflow.columns.jsontext import plain_json
@@ -224,12 +225,14 @@ class Comparison:
         every = (
             (number, key)
             for number in active.keys() | standby.keys()
-            for key in chain(active[number], standby[number])
+            for key in chain(active[number], standby[number].keys() - active[number].keys())
         )
+        # Rows that differ only in their spelling are not decoded again while output is paused.
+        is_same = _is_same if self._has_simple_rows else eq
         self._unequal.update(
             RowPlace(number, key)
             for number, key in (touched if self._touched else every)
-            if active[number].get(key) != standby[number].get(key)
+            if not is_same(active[number].get(key), standby[number].get(key))
         )
         self._touched = {topic: set() for topic in self.changelogs}
 
@@ -288,7 +291,9 @@ def _differences(active: dict[EntryKey, Any], standby: dict[EntryKey, Any]) -> I
 def _is_same(one: Any, other: Any) -> bool:
     """Return whether two values are equal, however they are spelled."""
     if isinstance(one, bytes) and isinstance(other, bytes):
-        return one == other or _digest(one) == _digest(other)
+        if one == other or not (one.startswith(_DIGEST) or other.startswith(_DIGEST)):
+            return one == other or comparable(one) == comparable(other)
+        return _digest(one) == _digest(other)
     match one, other:
         case (Window() as window, value), (Window() as other_window, other_value):
             return window.start_ms == other_window.start_ms and _is_same(value, other_value)

@@ -101,6 +101,7 @@ class _Table:
     plan: TablePlan
     comparison: Comparison | None
     outcome: Outcome | None = None
+    examples: list[str] = field(default_factory=list[str])
     missing: str = ""
     corrections: list[bytes] = field(default_factory=list[bytes])
     unrecorded: list[Correction] = field(default_factory=list[Correction])
@@ -170,7 +171,8 @@ class RebuildChecks:
         await self._coverage.refresh(self._active, self._standby, inputs, is_paused=is_paused)
         for table in self._tables:
             await self._find_risks(table, is_paused=is_paused)
-        if is_paused and (tables := [*filter(self._is_at_risk, self._compared)]):
+        tables = [*filter(self._needs_equality, self._compared)] if is_paused else []
+        if tables or (is_paused and any(each.corrections for each in self._compared)):
             await asyncio.gather(*map(self._read, self._readers))
             await self._compare(tables, is_paused=True)
         return [self._report(table, is_paused=is_paused) for table in self._tables]
@@ -228,7 +230,7 @@ class RebuildChecks:
     async def _compare_running(self) -> None:
         """Compare the rows that stay unchanged while the versions pass each other's offsets."""
         for table in self._tables:
-            table.outcome = None
+            table.outcome, table.examples = None, []
         if not self._compared or self._standby.role.stage is Stage.RESTS:
             return
         active, standby = self._active.name, self._standby.name
@@ -296,6 +298,7 @@ class RebuildChecks:
                 closed_ms = partial(_closed_ms, table.plan, *self._closed(table), least_ms)
                 compare = partial(table.comparison.compare, closed_ms, is_paused=is_paused)
                 table.outcome = await asyncio.to_thread(compare)
+                table.examples = self._examples(table, table.differences)
 
     def _closed(self, table: _Table) -> tuple[Closed | None, Closed | None]:
         """Return what the active version and the standby report about a table's stream time."""
@@ -324,9 +327,10 @@ class RebuildChecks:
                 plan, self._closed(table)[1], comparison, is_paused=is_paused
             )
 
-    def _is_at_risk(self, table: _Table) -> bool:
+    def _needs_equality(self, table: _Table) -> bool:
+        """Return whether any entry that differs can block the cutover."""
         has_cause = bool(table.missing) or self._depends_on_order(table) or has_timers(table.plan)
-        return bool(table.corrections) or (has_cause and not self._is_resuming)
+        return has_cause and not self._is_resuming
 
     def _depends_on_order(self, table: _Table) -> bool:
         """Return whether several topics feed a table that has the form of its predecessor."""
@@ -341,7 +345,7 @@ class RebuildChecks:
         outcome, differences = table.outcome, table.differences
         compared = 0 if outcome is None else outcome.compared
         report = TableReport(table.name, compared, len(differences), [], [], [])
-        report.examples.extend(self._examples(table, differences))
+        report.examples.extend(table.examples)
         if unreadable := self._coverage.unreadable(table.plan):
             report.blockers.append(
                 f"{self._standby.name} cannot bring table {table.name} up to date: {unreadable}. "
@@ -382,7 +386,7 @@ class RebuildChecks:
         if differences:
             evidence = (
                 f" Entries that differ from {active}: {len(differences):,}, such as "
-                f"{self._examples(table, differences)[0]}."
+                f"{table.examples[0]}."
             )
         if table.missing and (differences or outcome is None or outcome.unsettled):
             # Windows may yet close, and leave only those that the input still covers.
@@ -390,7 +394,7 @@ class RebuildChecks:
             cause = f"The input no longer covers the rebuilt table {table.name}: {table.missing}."
             later = " Or cut over when the affected windows have closed." * has_windows(table.plan)
             yield f"{cause}{evidence} {remedy}{later}", bool(differences) or is_hopeless
-        yield from self._lost_corrections(table)
+        yield from self._lost_corrections(table, is_paused=is_paused)
         if self._is_resuming or not differences:
             return
         if has_timers(table.plan) and (text := self._unmatched_timers(table)):
@@ -403,13 +407,14 @@ class RebuildChecks:
             )
             yield f"{cause}{evidence} {remedy}", True
 
-    def _lost_corrections(self, table: _Table) -> Iterator[tuple[str, bool]]:
+    def _lost_corrections(self, table: _Table, *, is_paused: bool) -> Iterator[tuple[str, bool]]:
         keys, is_certain = table.corrections, True
         comparison, outcome = table.comparison, table.outcome
-        if comparison is not None and table.is_comparable:
-            if outcome is not None:
+        if keys and comparison is not None and table.is_comparable:
+            if is_paused or outcome is not None:
                 keys = [key for key in keys if comparison.differs_at(key)]
-            is_certain = not {*keys}.isdisjoint(at.key.inner for at in table.differences)
+            stable = (each.key.inner for each in table.differences)
+            is_certain = is_paused or not {*keys}.isdisjoint(stable)
         if keys:
             shown = ", ".join(key.decode(errors="replace") for key in keys[:_EXAMPLES_MAX])
             text = (

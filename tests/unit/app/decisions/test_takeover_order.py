@@ -41,7 +41,9 @@ def test_nothing_is_fenced_where_nothing_was_committed():
     assert machine.answer(td.LastMarkersRead({P: NOTHING})) == td.ReadStableMarkers(frozenset([P]))
     assert machine.answer(td.StableMarkersRead({P: NOTHING})) == td.ReadLogBounds(frozenset([P]))
     assert machine.answer(td.LogBoundsRead({P: BOUNDS})) == td.RestoreTasks(frozenset([P]))
-    assert machine.answer(td.Restored()) == td.ReadyToClaim({P: Start(Offset(0), is_new=True)})
+    assert machine.answer(td.Restored()) == td.ReadyToClaim(
+        {P: Start(Offset(0), is_new=True, is_first=True)}
+    )
 
 
 def test_an_owner_that_did_not_release_is_fenced_before_the_offsets_are_read():
@@ -82,7 +84,10 @@ def test_a_partition_is_taken_over_with_its_clock():
     machine.answer(td.LastMarkersRead(committed))
     machine.answer(td.StableMarkersRead(committed))
     machine.answer(td.LogBoundsRead({P: BOUNDS, Q: BOUNDS}))
-    starts = {P: Start(Offset(9), clock=clock, last_owner=OLD), Q: Start(Offset(0), is_new=True)}
+    starts = {
+        P: Start(Offset(9), clock=clock, last_owner=OLD),
+        Q: Start(Offset(0), is_new=True, is_first=True),
+    }
     assert machine.answer(td.Restored()) == td.ReadyToClaim(starts)
 
 
@@ -113,7 +118,9 @@ def test_without_a_committed_offset_the_reset_policy_decides_once(policy, start)
     machine.answer(td.LastMarkersRead({P: NOTHING}))
     machine.answer(td.StableMarkersRead({P: NOTHING}))
     machine.answer(td.LogBoundsRead({P: td.LogBounds(Offset(20), Offset(100))}))
-    assert machine.answer(td.Restored()) == td.ReadyToClaim({P: Start(Offset(start), is_new=True)})
+    assert machine.answer(td.Restored()) == td.ReadyToClaim(
+        {P: Start(Offset(start), is_new=True, is_first=True)}
+    )
 
 
 @pytest.mark.parametrize(("offset", "why"), [(19, "were deleted"), (101, "truncated or recreated")])
