@@ -13,12 +13,13 @@ import sys
 import time
 from collections import Counter
 from contextlib import closing
+from itertools import count, islice
 from pathlib import Path
 
 import msgspec
 
 from simulation.workers import coverage
-from simulation.workers.plan import describe, draw_plan
+from simulation.workers.plan import describe, draw_plan, upgrade_seeds
 from simulation.workers.shrink import SHRINK_S, Shrinker
 from simulation.workers.sweep import Outcome, run_requests, run_seeds
 
@@ -31,6 +32,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     add = parser.add_argument
     add("--first", type=int, default=0, help="the first seed")
     add("--seeds", type=int, default=coverage.SEEDS_FOR_PAIRS, help="the number of seeds")
+    add("--upgrades", action="store_true", help="run only seeds that upgrade their program")
     add("--jobs", "--processes", type=int, default=os.cpu_count() or 1)
     add("--keep-going", action="store_true", help="list all failing seeds, and shrink none")
     add("--shrink-s", type=float, default=SHRINK_S, help="time limit for shrinking")
@@ -77,8 +79,9 @@ def shrink(failure: Outcome, options: argparse.Namespace, engine: dict) -> None:
 
 def sweep(options: argparse.Namespace, engine: dict) -> bool:
     """Run the seeds, and print what they reached."""
-    seeds = range(options.first, options.first + options.seeds)
-    reached, failures, totals = coverage.Coverage(), [], Counter()
+    candidates = upgrade_seeds(options.first) if options.upgrades else count(options.first)
+    seeds = list(islice(candidates, options.seeds))
+    reached, failures, totals = coverage.Coverage(has_only_upgrades=options.upgrades), [], Counter()
     shown_s = time.monotonic()
     options.results.parent.mkdir(parents=True, exist_ok=True)
     outcomes = run_seeds(seeds, jobs=options.jobs, **engine)

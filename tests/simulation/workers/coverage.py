@@ -11,9 +11,10 @@ from collections import Counter
 from itertools import combinations
 
 from onceflow.decisions.crash_points import CrashPoint
+from onceflow.decisions.succession import Stage
 from onceflow.settings import OnError
 from onceflow.simulation.faults import FaultKind
-from simulation.workers.model import Sink, Source, Step, Style
+from simulation.workers.model import AIMED_STAGES, WRITES, Action, Side, Sink, Source, Step, Style
 
 SEEDS_FOR_PATHS = 1000
 SEEDS_FOR_PAIRS = 3000
@@ -77,13 +78,37 @@ REQUIRED = (
     "sink.rows_refused",
 )
 
+UPGRADE_PATHS = (
+    *(f"upgrade.{action}" for action in Action),
+    *(f"upgrade.{action}_killed" for action in (Action.CUTOVER, Action.ROLLBACK, Action.FINISH)),
+    *(f"upgrade.command_killed.{request}" for request in WRITES),
+    *(f"upgrade.command_killed.{stage}" for stage in (Stage.FINISHES, Stage.READY)),
+    *(f"upgrade.fault.{side}.{stage}" for side in Side for stage in AIMED_STAGES),
+    *(f"program.step.{step}" for step in Step),
+    *(f"program.source.{source}" for source in Source),
+    *(f"program.sink.{sink}" for sink in Sink),
+    "log.cutover_cancelled",
+    "program.dead_letter",
+    "program.dropped_table",
+    "program.foreign_key_join",
+    "program.new_table",
+    "program.rebuild",
+    "program.rebuild_all",
+    "program.renamed_table",
+    "program.third_version",
+    "upgrade.cancelled_by_workers",
+    "upgrade.inactive_version_restarted",
+)
+"""What a large sweep of only upgrades must reach, instead of all of the above."""
+
 RARE_PATHS = frozenset(PAIRED)
 
 
 class Coverage:
     """Counts the seeds that reached each path and each pair."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_only_upgrades: bool = False) -> None:
+        self._has_only_upgrades = has_only_upgrades
         self.seeds = 0
         self.paths = Counter()
         self.pairs = Counter()
@@ -97,6 +122,8 @@ class Coverage:
         """Return the paths and pairs that a sweep of this size should have reached, but did not."""
         paths = [*REQUIRED, *PAIRED] if self.seeds >= SEEDS_FOR_PATHS else []
         pairs = combinations(sorted(PAIRED), 2) if self.seeds >= SEEDS_FOR_PAIRS else []
+        if self._has_only_upgrades:
+            paths, pairs = UPGRADE_PATHS if paths else [], []
         return [path for path in paths if not self.paths[path]] + [
             " with ".join(pair) for pair in pairs if not self.pairs[pair]
         ]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 from simulation.workers.ledger import Ledger
 from simulation.workers.library import Service
 from simulation.workers.model import JOIN_SOURCES, Plan
@@ -30,5 +32,13 @@ def features_of(plan: Plan, ledger: Ledger, service: Service) -> list[str]:
         "addressed_record": any(each.reader for each in plan.records),
         "dead_letter": ledger.dead_letters,
         "skipped_record": ledger.skipped,
+        "third_version": len(plan.versions) > 2,
+        "rebuild": any(each.rebuild for each in plan.versions),
+        "rebuild_all": any(each.rebuilds_all for each in plan.versions),
+        "renamed_table": any(each.renamed for each in plan.versions),
+        "new_table": any({*old.omitted} - {*new.omitted} for old, new in pairwise(plan.versions)),
+        "dropped_table": any(
+            {*new.omitted} - {*old.omitted} for old, new in pairwise(plan.versions)
+        ),
     }
     return sorted(features | {name for name, is_true in facts.items() if is_true})

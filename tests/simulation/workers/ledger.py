@@ -15,7 +15,8 @@ from onceflow.observe.logs import EventLine
 from onceflow.simulation.kafka import CommittedTransaction, StoredRecord
 from onceflow.simulation.simulation import Simulation
 from simulation.workers.library import SENTINEL
-from simulation.workers.model import APP_ID, DIRECT_SOURCES, PLAIN_TABLES, Agent, Plan, Source
+from simulation.workers.model import DIRECT_SOURCES, PLAIN_TABLES, Agent, Plan, Source, Version
+from simulation.workers.versions import app_id, common_name, owner_of
 
 _IDS = re.compile(rb'"id": ?"(\w+)"')
 
@@ -68,12 +69,15 @@ def delivery_of(record: StoredRecord) -> Delivery:
 
 
 class Ledger:
-    """The committed input and output of a program.
+    """The committed input and output of a program, as if one application had made them.
+
+    In an upgrade, only what a version does while it is active counts. Topics and tables have their
+    `common_name`; only a `Position` has the topic's real name.
 
     Attributes:
+        active: the version whose transactions count.
         consumed: per topic the records below the committed offsets, without sentinels.
         outputs: per kind the records of the topic "out", in commit order.
-        changelogs: per plain table the entries that its changelog has.
         skipped: the errors with which each agent has logged that it skips a record.
         edits: per table and key what ``state set`` has added to the value.
     """
@@ -86,24 +90,44 @@ class Ledger:
         self.consumed: defaultdict[str, list[Delivery]] = defaultdict(list)
         self.outputs: defaultdict[str, list[Output]] = defaultdict(list)
         self.dead_letters: list[DeadLetter] = []
-        self.changelogs: dict[str, dict[str, Any]] = {
-            table: {} for step in PLAIN_TABLES for table in plan.tables_of(step)
-        }
+        self.active = plan.versions[0]
         self.skipped: defaultdict[tuple[str, Position], list[str]] = defaultdict(list)
         self.edits: dict[tuple[str, str], int] = {}
         self.offsets: dict[Partition, int] = {}
         self._simulation = simulation
         self._stream_times_ms: dict[Partition, int] = {}
-        self._changelog_tables = {f"{APP_ID}-{name}-changelog": name for name in self.changelogs}
+        self._topics: defaultdict[str, list[StoredRecord]] = defaultdict(list)
+        tables = [table for step in PLAIN_TABLES for table in plan.tables_of(step)]
+        self._changelog_tables = {f"{name}-changelog": name for name in tables}
+        self._changelogs: dict[int, dict[str, dict[str, Any]]] = {
+            version.number: {name: {} for name in tables} for version in plan.versions
+        }
+
+    @property
+    def changelogs(self) -> dict[str, dict[str, Any]]:
+        """Per plain table the entries that the active version's changelog has."""
+        return self._changelogs[self.active.number]
 
     def add(self, transaction: CommittedTransaction) -> bool:
         """Take in a committed transaction, and return whether it has changed anything."""
+        for record in transaction.records:
+            if table := self._changelog_tables.get(common_name(record.topic)):
+                entries = self._changelogs[owner_of(record.topic)][table]
+                entries[json.loads(record.key)] = json.loads(record.value or "null")
+        if owner_of(transaction.transactional_id) != self.active.number:
+            return False
         self.commits += 1
         self.last_commit_s = self._simulation.scheduler.now
         has_advanced = self._advance_offsets()
         for record in transaction.records:
             self._add_record(record)
         return has_advanced or bool(transaction.records)
+
+    def activate(self, version: Version) -> None:
+        """Continue with the transactions of another version."""
+        self.active = version
+        committed = self._simulation.kafka.committed(app_id(version.number))
+        self.offsets |= {partition: at.offset or 0 for partition, at in committed.items()}
 
     def add_log(self, record: logging.LogRecord) -> None:
         if isinstance(record.msg, EventLine) and record.msg.event is LogEvent.RECORD_SKIPPED:
@@ -112,8 +136,8 @@ class Ledger:
             self.skipped[keys["agent"], position].append(keys["error"])
 
     def topic(self, name: str) -> list[StoredRecord]:
-        """Return the committed records of a topic."""
-        return self._simulation.kafka.records(name)
+        """Return the records that the application has committed to a topic."""
+        return self._topics[name]
 
     def deliveries(self, name: str) -> list[Delivery]:
         """Return the committed records of a topic, without sentinels."""
@@ -121,20 +145,21 @@ class Ledger:
         return [each for each in found if SENTINEL not in each.id]
 
     def repartition_topics(self) -> list[str]:
-        return [name for name in self._simulation.kafka.topics() if name.endswith("-repartition")]
+        names = dict.fromkeys(map(common_name, self._simulation.kafka.topics()))
+        return [name for name in names if name.endswith("-repartition")]
 
     def source_topic(self, agent: Agent) -> str | None:
         """Return the topic whose records an agent's steps receive, if there is one."""
         if agent.source in DIRECT_SOURCES:
             return str(agent.source)
         if agent.source is Source.JOIN:
-            return f"{APP_ID}-joined-pairs"
+            return "joined-pairs"
         name = "shared" if agent.source is Source.REPARTITIONED else agent.name
         return next((each for each in self.repartition_topics() if f"-{name}-" in each), None)
 
     def _advance_offsets(self) -> bool:
-        has_advanced = False
-        for partition, committed in self._simulation.kafka.committed(APP_ID).items():
+        has_advanced, kafka = False, self._simulation.kafka
+        for partition, committed in kafka.committed(app_id(self.active.number)).items():
             start, end = self.offsets.get(partition, 0), committed.offset or 0
             if end == start or "onceflow" in partition.topic or partition.topic.startswith("__"):
                 continue
@@ -143,7 +168,7 @@ class Ledger:
                 continue
             has_advanced, self.offsets[partition] = True, end
             # Transactions that share a partition can commit in another order than their offsets.
-            for record in sorted(self.topic(partition.topic), key=lambda each: each.offset):
+            for record in sorted(kafka.records(partition.topic), key=lambda each: each.offset):
                 if record.partition == partition.number and start <= record.offset < end:
                     self._consume(partition, delivery_of(record))
         return has_advanced
@@ -152,15 +177,17 @@ class Ledger:
         if delivery.time_ms > self._stream_times_ms.get(partition, 0):
             self._stream_times_ms = self._stream_times_ms | {partition: delivery.time_ms}
         if SENTINEL not in delivery.id:
-            self.consumed[partition.topic].append(delivery)
+            self.consumed[common_name(partition.topic)].append(delivery)
 
     def _add_record(self, record: StoredRecord) -> None:
-        if record.topic == "out":
+        name = common_name(record.topic)
+        self._topics[name].append(record)
+        if name == "out":
             kind, *fields = json.loads(record.value)
             wall_s = self._simulation.scheduler.wall_s
             output = Output(record.key.decode(), fields, wall_s, self._stream_times_ms)
             self.outputs[kind].append(output)
-        elif record.topic == f"{APP_ID}-dead-letter":
+        elif name == "dead-letter":
             headers = {name: value.decode() for name, value in record.headers}
             position = Position(
                 headers[dead_letters.TOPIC],
@@ -169,5 +196,3 @@ class Ledger:
             )
             for agent in json.loads(headers.get(dead_letters.READERS, '["", "a sink"]'))[1:]:
                 self.dead_letters.append(DeadLetter(agent, position, headers[dead_letters.ERROR]))
-        elif table := self._changelog_tables.get(record.topic):
-            self.changelogs[table][json.loads(record.key)] = json.loads(record.value or "null")

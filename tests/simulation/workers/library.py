@@ -143,6 +143,11 @@ class Service:
         self._calls: Counter[str] = Counter()
         self.events: Counter[str] = Counter()
         """How often each kind of failure has occurred."""
+        self.received: Counter[int] = Counter()
+        """How often the agents of each version have received records."""
+
+    def receive(self, version: int) -> None:
+        self.received[version] += 1
 
     async def sleep(self, name: str) -> None:
         """Suspend for a while, or not at all. Each call with the same name draws again."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum, auto
 
+from onceflow.decisions.succession import Stage
 from onceflow.simulation.faults import Fault
 
 APP_ID = "sim"
@@ -110,6 +111,37 @@ class Error(StrEnum):
     REJECTED_ROW = auto()
     """The two-phase sink rejects the agent's row."""
 
+
+class Action(StrEnum):
+    """A step of an upgrade. The new version is the one whose script has the step."""
+
+    START = auto()
+    CUTOVER = auto()
+    ROLLBACK = auto()
+    """It first starts the old version's workers, if they were stopped."""
+    STOP_OLD = auto()
+    FINISH = auto()
+    RESTART = auto()
+    """The new version's workers restart, and from then on lack all upgrade settings."""
+    DELETE_INPUT = auto()
+    """Retention deletes the input that the active version has processed."""
+
+
+class Side(StrEnum):
+    """One of the two versions in an upgrade."""
+
+    OLD = auto()
+    NEW = auto()
+
+
+AIMED_STAGES = (Stage.FOLLOWS, *[Stage.FINISHES, Stage.READY] * 2, Stage.RESTS)
+"""The roles that the faults of a switch wait for. The two that pause the output count twice."""
+
+WRITES = (
+    *("InitProducerId", "AddPartitionsToTxn", "Produce", "EndTxn"),
+    *("DeleteTopics", "DeleteGroups"),
+)
+"""The requests with which a command changes something."""
 
 DIRECT_SOURCES = (Source.A, Source.B)
 OWN_GROUP_BYS = (Source.GROUP_BY, Source.ASYNC_GROUP_BY)
@@ -251,6 +283,57 @@ class StateEdit:
 
 
 @dataclass(frozen=True, slots=True)
+class AimedFault:
+    """A fault of one version's workers during an operation.
+
+    Attributes:
+        stage: the fault's time counts from the commit that gives a version this role, or else from
+            the start of the operation.
+    """
+
+    fault: Fault
+    side: Side
+    stage: Stage | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Operation:
+    """One step of the operator's script.
+
+    Attributes:
+        at_s: its place in the input. Later records are appended only after it has begun.
+        kills: for each run of the command that is killed, how many writes it sends before that.
+        is_abandoned: whether the operator leaves it to the workers to cancel a killed cutover.
+    """
+
+    action: Action
+    at_s: float
+    faults: tuple[AimedFault, ...] = ()
+    kills: tuple[int, ...] = ()
+    is_abandoned: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Version:
+    """A version of the program, and the upgrade to it. Tables have their names of version 1.
+
+    Attributes:
+        workers: for version 1, `Plan.workers` counts instead.
+        rebuilds_all: whether it has ``after=`` instead of ``upgrade_from=``.
+        renamed: the tables and joins that get a new name in this version.
+        omitted: the tables that it lacks.
+    """
+
+    number: int
+    workers: int = 1
+    rebuilds_all: bool = False
+    rebuild: tuple[str, ...] = ()
+    renamed: tuple[str, ...] = ()
+    omitted: tuple[str, ...] = ()
+    operations: tuple[Operation, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class Plan:
     """Everything that happens in one simulation.
 
@@ -266,6 +349,7 @@ class Plan:
         is_bounded: whether the only worker closes all windows at the end, as ``--until-end`` does.
         cleanups_s: when the brokers apply retention and compaction.
         limits: lowered limits on the work of one epoch; see `Environment.limit`.
+        versions: version 1, and the versions that replace it in turn.
     """
 
     seed: int
@@ -290,6 +374,16 @@ class Plan:
     cleanups_s: tuple[float, ...] = ()
     faults: tuple[Fault, ...] = ()
     limits: tuple[tuple[str, int], ...] = ()
+    versions: tuple[Version, ...] = (Version(1),)
+
+    @property
+    def operations(self) -> list[Operation]:
+        return [each for version in self.versions for each in version.operations]
+
+    @property
+    def all_faults(self) -> list[Fault]:
+        aimed = (each.fault for operation in self.operations for each in operation.faults)
+        return [*self.faults, *aimed]
 
     @property
     def skips_failed_callbacks(self) -> bool:
@@ -322,3 +416,17 @@ class Plan:
     def tables_of(self, step: Step) -> list[str]:
         """Return the names of the tables that all agents use for a step."""
         return sorted({agent.table(step) for agent in self.agents if step in agent.steps})
+
+    def name_in(self, version: Version, table: str) -> str:
+        """Return the name under which a version declares a table or a join."""
+        numbers = [each.number for each in self.versions[: version.number] if table in each.renamed]
+        return f"{table}_v{numbers[-1]}" if numbers else table
+
+    def carries_all(self, version: Version) -> bool:
+        """Return whether neither a version nor its predecessor computes a table as a standby."""
+        has_same_tables = version.omitted == self.versions[version.number - 2].omitted
+        return has_same_tables and not (version.rebuilds_all or version.rebuild)
+
+    def may_delete_input(self, version: Version) -> bool:
+        """Return whether the upgrades from this version on need no processed input."""
+        return all(map(self.carries_all, self.versions[version.number - 1 :]))

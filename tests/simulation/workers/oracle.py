@@ -29,6 +29,7 @@ from simulation.workers.model import (
     Step,
     Style,
 )
+from simulation.workers.versions import common_name
 
 SENDING_STEPS = (Step.SEND, Step.SEND_HEADERS, Step.TASK, Step.SLIDING, *LOOKUPS)
 """Steps that send one record per item, whose kind is the step and whose first field is the tag."""
@@ -108,6 +109,8 @@ def check_table(
     ledger: Ledger, step: Step, table: str, writes: dict[str, Delivery], found: dict[str, Any]
 ) -> Iterator[Problem]:
     """Check the entries of a table without windows."""
+    if table in ledger.active.omitted:
+        return
     if step in (Step.LIST, Step.NESTED, Step.MODEL, Step.SET):
         members = [
             (key, tag)
@@ -170,7 +173,7 @@ def _check_dead_letters(ledger: Ledger) -> Iterator[Problem]:
     letters = Counter((each.agent, each.position) for each in ledger.dead_letters)
     agents = {agent.name: agent for agent in ledger.plan.agents}
     for letter in ledger.dead_letters:
-        consumed = ledger.consumed[letter.position.topic]
+        consumed = ledger.consumed[common_name(letter.position.topic)]
         delivery = next((each for each in consumed if each.position == letter.position), None)
         if letters[letter.agent, letter.position] > 1:
             yield Problem("dead letter: duplicated", str(letter))
@@ -237,12 +240,14 @@ def _may_be_dead_lettered(
 def _is_caused_by_faults(plan: Plan, agent: Agent, error: str) -> bool:
     """Return whether the injected faults can make an agent give up a good record with an error."""
     if "record_bound_s" in error:  # a suspended process exceeds the processing timeout
-        paused_s = sum(fault.duration_s for fault in plan.faults if fault.kind is FaultKind.PAUSE)
+        paused_s = sum(
+            fault.duration_s for fault in plan.all_faults if fault.kind is FaultKind.PAUSE
+        )
         return paused_s > 0 and paused_s + SLOWEST_RECORD_S >= plan.settings.get(
             "record_bound_s", 15
         )
     # A record is taken for a poison pill when its partition has lost several owners in a row.
-    kinds = [fault.kind for fault in plan.faults if fault.kind not in HARMLESS_TO_OWNERS]
+    kinds = [fault.kind for fault in plan.all_faults if fault.kind not in HARMLESS_TO_OWNERS]
     losses = len(kinds) + kinds.count(FaultKind.STALE_DISK)
     return "the process died" in error and losses > max(1, agent.retries_max)
 

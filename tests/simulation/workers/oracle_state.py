@@ -12,13 +12,15 @@ from typing import Any
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.engine.tables.shapes import shape_of
 from onceflow.operate.stored_rows import StateRow, StateSource, rows_of
+from onceflow.simulation.kafka import Cluster
 from onceflow.simulation.simulation import Problem
 from onceflow.simulation.sinks import Database
 from simulation.workers.ledger import Ledger
 from simulation.workers.library import SENTINEL
-from simulation.workers.model import APP_ID, KEYS, PLAIN_TABLES, Plan, Sink, Step
+from simulation.workers.model import KEYS, PLAIN_TABLES, Plan, Sink, Step
 from simulation.workers.oracle import Processed, check_table, compare, table_writes, tags_for
 from simulation.workers.oracle_joins import latest_records, version_at
+from simulation.workers.versions import common_name
 
 Stores = dict[str, dict[Any, Any]]
 """The entries of each table."""
@@ -29,7 +31,7 @@ ROWS_MAX = 10_000
 async def read_stores(app: Any) -> Stores:
     """Return the entries that a worker's own stores have."""
     return {
-        name: dict(entry for entry in table.items() if f"{SENTINEL}-" not in str(entry))
+        common_name(name): dict(e for e in table.items() if f"{SENTINEL}-" not in str(e))
         for name, table in app.tables.items()
         if not name.startswith("tables")  # the internal state of the table-table join
     }
@@ -56,7 +58,7 @@ def check_stores(ledger: Ledger, processed: Processed, stores: Stores) -> Iterat
     plan, unchecked = ledger.plan, dict(stores)
     for step in (*PLAIN_TABLES, Step.SET):
         for table, writes in table_writes(processed, step).items():
-            for problem in check_table(ledger, step, table, writes, unchecked.pop(table)):
+            for problem in check_table(ledger, step, table, writes, unchecked.pop(table, {})):
                 yield Problem(f"store of {problem.kind}", problem.detail)
     for table in plan.tables_of(Step.DOWNSTREAM):
         del unchecked[f"{table}_total"]  # Nothing closes its last window.
@@ -80,28 +82,28 @@ def _followed_tables(plan: Plan) -> dict[str, dict[str, str]]:
     return tables | {"versions": {key: found for key, found in versions.items() if found}}
 
 
-def check_changelogs(ledger: Ledger, app: Any, stores: Stores) -> Iterator[Problem]:
+def check_changelogs(ledger: Ledger, kafka: Cluster, app: Any, stores: Stores) -> Iterator[Problem]:
     """Check that a restore would give the stores of the tables that `Ledger` does not follow."""
     plan = ledger.plan
     for source in runtime_of(app).sources():
-        name = source.name
+        name = common_name(source.name)
         if name in plan.tables_of(Step.SET):
-            found = [(row.key, row.value) for row in _changelog_rows(ledger, source)]
+            found = [(row.key, row.value) for row in _changelog_rows(plan, kafka, source)]
             expected = [
                 (key, member) for key, members in stores[name].items() for member in members
             ]
             yield from compare("changelog of set", found, expected)
         elif name in stores and name not in ledger.changelogs and name != "versions":
-            found = [str(row.value) for row in _changelog_rows(ledger, source)]
+            found = [str(row.value) for row in _changelog_rows(plan, kafka, source)]
             yield from compare("changelog", found, map(str, stores[name].values()))
 
 
-def _changelog_rows(ledger: Ledger, table: Any) -> list[StateRow]:
-    topic, numbers = f"{APP_ID}-{table.name}-changelog", tuple(range(ledger.plan.partitions))
+def _changelog_rows(plan: Plan, kafka: Cluster, table: Any) -> list[StateRow]:
+    topic, numbers = str(table.changelog_topic_name), tuple(range(plan.partitions))
     source = StateSource(table.name, topic, shape_of(table), numbers)
     rows = []
     for number in numbers:
-        records = [each for each in ledger.topic(topic) if each.partition == number]
+        records = [each for each in kafka.records(topic) if each.partition == number]
         changes = [each.key for each in records], [each.value for each in records]
         rows += rows_of(source, number, [changes], ROWS_MAX)
     return [row for row in rows if f"{SENTINEL}-" not in str(row)]

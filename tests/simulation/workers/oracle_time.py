@@ -261,7 +261,7 @@ def _check_deadlines(
 def _clock_s(ledger: Ledger, agent: Agent, step: Step, output: Output) -> float:
     """Return an upper bound of the clock by which a timer has fired."""
     if step is Step.WALL_DEADLINE:
-        return output.wall_s + SKEW_S * bool(ledger.plan.faults)
+        return output.wall_s + SKEW_S * bool(ledger.plan.all_faults)
     if ledger.plan.idle_after_s or agent.source not in DIRECT_SOURCES:
         return float("inf")
     partition = Partition(agent.source, partition_of(ledger.plan, output.key))

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import linecache
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from textwrap import indent
+from types import CodeType
 from typing import Any
 
 from onceflow.simulation.sinks import Database
@@ -28,6 +30,7 @@ from simulation.workers.model import (
     Source,
     Step,
     Style,
+    Version,
 )
 from simulation.workers.templates import (
     AHEAD_CODE,
@@ -40,35 +43,46 @@ from simulation.workers.templates import (
     TABLE_CODE,
     TABLE_JOIN_CODE,
 )
+from simulation.workers.versions import app_id
 
-FILE_NAME = "<generated program>"
 FOLLOWED_TABLES = {Step.LOOKUP: "latest", Step.VERSIONED_LOOKUP: "versions"}
 ENGINE_RETRIES_MAX = 1000
 """Retries of joins, repartitions and callbacks: too many for crashes to use up."""
 
 
 class Program:
-    """A compiled plan, and the systems around it that outlive the workers."""
+    """A compiled plan, and the systems around it that outlive the workers.
+
+    Attributes:
+        without_flags: the versions whose new processes lack the upgrade settings.
+    """
 
     def __init__(self, plan: Plan, directory: Path, databases: dict[Sink, Database]) -> None:
-        source = source_of(plan)
-        # The engine reads the source of agents that call group_by(), and so do tracebacks.
-        linecache.cache[FILE_NAME] = len(source), None, source.splitlines(keepends=True), FILE_NAME
-        self._code = compile(source, FILE_NAME, "exec", dont_inherit=True)
+        self._code = {each.number: _compile(plan, each) for each in plan.versions}
+        self.without_flags: set[int] = set()
         self.service = Service(plan)
         self._globals = {"service": self.service, "directory": directory, "databases": databases}
 
-    def make_app(self, worker_id: str | None = None) -> Any:
+    def make_app(self, worker_id: str | None = None, version: int = 1) -> Any:
         """Run the source in a new namespace, as a new process would import it."""
         namespace = {"__name__": "program", "worker_id": worker_id, **self._globals}
-        exec(self._code, namespace)
+        namespace["has_flags"] = version not in self.without_flags
+        exec(self._code[version], namespace)
         return namespace["app"]
+
+
+def _compile(plan: Plan, version: Version) -> CodeType:
+    source, name = source_of(plan, version), f"<generated program, version {version.number}>"
+    # The engine reads the source of agents that call group_by(), and so do tracebacks.
+    linecache.cache[name] = len(source), None, source.splitlines(keepends=True), name
+    return compile(source, name, "exec", dont_inherit=True)
 
 
 def describe(plan: Plan) -> str:
     """Return the program, the input and the faults of a plan as text."""
     membership = "static" if plan.has_static_membership else "dynamic"
-    lines = [source_of(plan), f"# {plan.workers} worker(s) with {membership} membership"]
+    lines = [source_of(plan, plan.versions[-1])]
+    lines.append(f"# {plan.workers} worker(s) with {membership} membership")
     lines.append(
         f"# sleep_share={plan.sleep_share} callback_s={plan.callback_s} "
         f"callback_failure_share={plan.callback_failure_share} cleanups_s={plan.cleanups_s} "
@@ -80,30 +94,48 @@ def describe(plan: Plan) -> str:
         for agent in plan.agents
         for each in agent.failures
     ]
-    events = (*plan.records, *plan.queries, plan.pause, plan.state_edit, *plan.faults)
+    lines += [f"# {replace(each, operations=())}" for each in plan.versions if plan.operations]
+    events = [*plan.records, *plan.queries, plan.pause, plan.state_edit, *plan.faults]
+    events += plan.operations
     lines += [f"# {each}" for each in sorted(filter(None, events), key=lambda each: each.at_s)]
     return "\n".join(lines)
 
 
-def source_of(plan: Plan) -> str:
+def source_of(plan: Plan, version: Version) -> str:
     """Return the source of a module that defines ``app``."""
     settings = {
+        "version": version.number,
         "topic_partitions": plan.partitions,
         "retries_max": ENGINE_RETRIES_MAX,
         **({} if plan.idle_after_s else {"idle_after_ms": 3_600_000}),
         **plan.settings,
     }
-    parts = [HEADER.format(app_id=APP_ID, settings=_arguments(settings)), *_inputs(plan)]
+    flags = _arguments(_upgrade_settings(plan, version))
+    parts = [HEADER.format(app_id=APP_ID, settings=_arguments(settings), flags=flags)]
+    parts += _inputs(plan)
     parts += [SINK_CODE[sink] for sink in plan.sinks]
     for agent in plan.agents:
-        parts += _channels(plan, agent)
-        parts += _tables(plan, agent)
-        parts.append(_agent(agent))
+        parts += _channels(plan, version, agent)
+        parts += _tables(plan, version, agent)
+        parts.append(_agent(version, agent))
     if join := plan.table_join:
         by = "group" if join.has_foreign_key else None
         parts.append(TABLE_JOIN_CODE.format(left=join.left, how=join.how, by=by))
     # Agents that share a table or a channel declare it once.
     return "\n".join(dict.fromkeys(parts)) + "\n"
+
+
+def _upgrade_settings(plan: Plan, version: Version) -> dict[str, Any]:
+    if version.number == 1:
+        return {}
+    old = plan.versions[version.number - 2]
+    renamed = (f"{plan.name_in(version, e)}={plan.name_in(old, e)}" for e in version.renamed)
+    settings = {
+        "after" if version.rebuilds_all else "upgrade_from": app_id(old.number),
+        "rebuild": [plan.name_in(version, each) for each in version.rebuild],
+        "renamed": ",".join(renamed),
+    }
+    return {name: value for name, value in settings.items() if value}
 
 
 def _arguments(values: dict[str, Any]) -> str:
@@ -121,7 +153,7 @@ def join_name(agent: Agent) -> str:
     return "joined" if agent.source is Source.JOIN else f"joined_{agent.name}"
 
 
-def _channels(plan: Plan, agent: Agent) -> Iterator[str]:
+def _channels(plan: Plan, version: Version, agent: Agent) -> Iterator[str]:
     join = plan.stream_join
     is_join = agent.source in JOIN_SOURCES
     if agent.source is Source.REPARTITIONED:
@@ -135,15 +167,18 @@ def _channels(plan: Plan, agent: Agent) -> Iterator[str]:
             for side in ("a", join.right)
         )
         options = {"within": join.within_s, "grace": plan.grace_s, "how": join.how}
-        options |= {"late": f"late-{name}", "name": name}
+        options |= {"late": f"late-{name}", "name": plan.name_in(version, name)}
         yield f"{name} = app.join({left}, {right}, {_arguments(options)})"
 
 
-def _tables(plan: Plan, agent: Agent) -> Iterator[str]:
+def _tables(plan: Plan, version: Version, agent: Agent) -> Iterator[str]:
     fee = f"\n    {agent.table(Step.BALANCE)}[key] += weight('fee ' + tag)"
     for step in sorted(set(agent.steps) & TABLE_CODE.keys()):
+        if agent.table(step) in version.omitted:
+            continue
         yield TABLE_CODE[step].format(
             table=agent.table(step),
+            name=plan.name_in(version, agent.table(step)),
             grace=plan.grace_s,
             size=WINDOW_S,
             hop=HOP_S,
@@ -153,18 +188,19 @@ def _tables(plan: Plan, agent: Agent) -> Iterator[str]:
         )
 
 
-def _agent(agent: Agent) -> str:
+def _agent(version: Version, agent: Agent) -> str:
     places = {failure_place(agent, each) for each in agent.failures}
     steps = []
     for step in (*agent.steps, "end"):
         if step in places:
             places.remove(step)
             steps.append(f'await service.attempt(item, "{step}")')
-        if step in STEP_CODE:
+        if step in STEP_CODE and agent.table(step) not in version.omitted:
             steps.append(STEP_CODE[step].format(table=agent.table(step)))
     each_item = f'for item in items("{agent.name}", "{agent.key_field}", values):\n'
     updates = [f"{agent.table(step)}.update(batch)\n" for step in agent.steps if step in AGGREGATES]
-    body = "".join(updates) + each_item + indent("\n".join(steps) or "pass", " " * 4)
+    received = f"service.receive({version.number})\n"
+    body = received + "".join(updates) + each_item + indent("\n".join(steps) or "pass", " " * 4)
     decode = "pairs_in(batch)" if agent.source in JOIN_SOURCES else "values_in(batch)"
     loop = LOOP_CODE[agent.style].format(
         body=indent(body, " " * (8 if agent.style is Style.TWO_TASKS else 4)),

@@ -18,6 +18,7 @@ from onceflow.simulation.simulation import Problem, Simulation
 from onceflow.simulation.sinks import Database
 from onceflow.simulation.worker import Worker
 from simulation.workers.model import APP_ID
+from simulation.workers.versions import owner_of
 
 DUE_WORK_S = 0.7
 """How long an idle worker may leave due windows open. The idle interval is one second."""
@@ -45,14 +46,20 @@ def check_open_tasks(workers: Iterable[Worker]) -> Iterator[Problem]:
 
 
 class ProtocolChecker:
-    """Checks every commit and every PREPARE of a simulation, and reports to it.
+    """Checks every commit and every PREPARE of one version, and reports to the simulation.
 
     Only a run that ``is_undisturbed`` by faults and pauses is checked for needless waiting.
     """
 
     def __init__(
-        self, simulation: Simulation, database: Database | None, *, is_undisturbed: bool = False
+        self,
+        simulation: Simulation,
+        database: Database | None,
+        version: int = 1,
+        *,
+        is_undisturbed: bool = False,
     ) -> None:
+        self._version = version
         self._is_undisturbed = is_undisturbed
         self._simulation = simulation
         self._database = database
@@ -66,6 +73,8 @@ class ProtocolChecker:
 
     def _check_commit(self, transaction: CommittedTransaction) -> None:
         name = transaction.transactional_id
+        if owner_of(name) != self._version:
+            return
         if name.endswith(WRITER):
             self._last.clear()  # The operator's command has checked that no worker is running.
             return

@@ -17,11 +17,13 @@ from simulation.workers import inputs, oracle, oracle_state
 from simulation.workers.actions import Operator, QueryClient
 from simulation.workers.features import features_of
 from simulation.workers.ledger import Ledger
-from simulation.workers.model import APP_ID, Plan, Record, Sink, Source, Step
+from simulation.workers.model import Plan, Record, Sink, Source, Step
 from simulation.workers.oracle_joins import check_joins, joined_records
 from simulation.workers.oracle_time import check_event_time
 from simulation.workers.program import Program
 from simulation.workers.protocol import ProtocolChecker, check_open_tasks
+from simulation.workers.upgrader import Upgrader
+from simulation.workers.versions import app_id, internal_topics
 
 FIRST_ASSIGNMENT_S = 20
 PROGRESS_S = 150
@@ -31,8 +33,6 @@ SILENCE_S = 60
 """After so long without input or a commit, wrong results are final: all sessions have expired."""
 QUIET_S = 0.25
 """How long no transaction must have committed before the results are compared."""
-
-_OWN_TOPICS = ("-repartition", "-pairs", "-results")
 
 
 def run_plan(plan: Plan, simulation: Simulation) -> None:
@@ -55,6 +55,7 @@ class _Run:
         self._ledger = Ledger(plan, simulation)
         self._queries = QueryClient(simulation, self._ledger)
         self._operator = Operator(simulation, self._ledger, self._program)
+        self._upgrader = Upgrader(simulation, self._ledger, self._program, self._databases)
         self._processed = oracle.processed_records(self._ledger)
         self._start_s = 0.0
 
@@ -66,6 +67,8 @@ class _Run:
             "input": partial(self._feed, [e for e in plan.records if 0 < e.at_s < edit_s]),
             "queries": partial(self._queries.run, self._start_s),
         }
+        if plan.operations:
+            jobs = {"input": self._upgrader.feed, "upgrades": self._upgrader.run}
         if plan.pause:
             jobs["operator"] = partial(self._operator.pause_agent, plan.pause)
         threads = [simulation.spawn(job, name) for name, job in jobs.items()]
@@ -82,7 +85,7 @@ class _Run:
         is_finished = plan.is_bounded and self._operator.run_until_end()
         # A bounded run closes all windows, but leaves the entries of sliding ones in place.
         is_finished = is_finished and Step.SLIDING not in plan.steps
-        if (plan.state_edit or plan.is_bounded) and not is_finished:
+        if (plan.state_edit or plan.is_bounded or plan.operations) and not is_finished:
             self._end_input()
         self._await_results()
         for feature in features_of(plan, self._ledger, self._program.service):
@@ -97,17 +100,16 @@ class _Run:
             if record.at_s == 0:
                 inputs.append(simulation.kafka, record)
         simulation.kafka.on_commit.append(self._check_commit)
-        database, is_undisturbed = (
-            self._databases.get(Sink.TWO_PHASE),
-            not (plan.faults or plan.pause),
-        )
-        ProtocolChecker(simulation, database, is_undisturbed=is_undisturbed).start()
+        database = self._databases.get(Sink.TWO_PHASE)
+        is_undisturbed = not (plan.faults or plan.pause or plan.operations)
+        for each in plan.versions:
+            ProtocolChecker(
+                simulation, database, each.number, is_undisturbed=is_undisturbed
+            ).start()
         simulation.on_log += [self._ledger.add_log, self._check_log]
         simulation.environment.limits.update(plan.limits)
         simulation.is_expected_exit = self._is_expected_exit
-        for number in range(plan.workers):
-            worker_id = f"static-{number}" if plan.has_static_membership else None
-            simulation.add_worker(partial(self._program.make_app, worker_id)).start()
+        self._upgrader.start_workers(plan.versions[0])
         simulation.wait_until(
             lambda: any(map(_has_partitions, simulation.workers)), FIRST_ASSIGNMENT_S
         )
@@ -132,7 +134,7 @@ class _Run:
         if isinstance(ended.error, Unreachable) and ended.was_starting:
             is_sink = "simulated database" in message
             outage = FaultKind.SINK_OUTAGE if is_sink else FaultKind.LONG_BROKER_OUTAGE
-            return any(fault.kind is outage for fault in self._plan.faults)
+            return any(fault.kind is outage for fault in self._plan.all_faults)
         return "choose another on_error" in message and any(name in message for name in stopping)
 
     def _check_log(self, record: logging.LogRecord) -> None:
@@ -142,7 +144,7 @@ class _Run:
 
     def _check_commit(self, transaction: CommittedTransaction) -> None:
         self._operator.add_commit(transaction)
-        has_changed = self._ledger.add(transaction)
+        has_changed = self._ledger.add(transaction) | self._upgrader.add_commit(transaction)
         if not has_changed or self._simulation.problems:
             return
         self._queries.add_commit()
@@ -189,9 +191,8 @@ class _Run:
             self._report(problems)
 
     def _lag(self) -> int:
-        kafka = self._simulation.kafka
-        internal = [name for name in kafka.topics() if name.endswith(_OWN_TOPICS)]
-        return kafka.lag(APP_ID, [*self._plan.topics, *internal])
+        kafka, version = self._simulation.kafka, self._ledger.active.number
+        return kafka.lag(app_id(version), [*self._plan.topics, *internal_topics(kafka, version)])
 
     def _waiting(self) -> str:
         """Describe what each worker waits for."""
@@ -206,14 +207,15 @@ class _Run:
 
     def _check_results(self) -> Iterator[Problem]:
         plan, ledger, simulation = self._plan, self._ledger, self._simulation
+        workers = self._upgrader.workers[ledger.active.number]
         try:
-            found = [worker.call(oracle_state.read_stores, 5) for worker in simulation.workers]
+            found = [worker.call(oracle_state.read_stores, 5) for worker in workers]
         except WorkerUnavailable as error:
             yield Problem("stalled", str(error))
             return
         stores, problems = oracle_state.merge_stores(plan, found)
         yield from problems
-        yield from check_open_tasks(simulation.workers)
+        yield from check_open_tasks(workers)
         processed = oracle.processed_records(ledger)
         for agent in plan.agents:
             if agent.source is Source.JOIN_AT_ONCE:
@@ -222,7 +224,7 @@ class _Run:
         yield from check_joins(ledger, processed)
         yield from check_event_time(ledger, processed, stores)
         yield from oracle_state.check_stores(ledger, processed, stores)
-        yield from oracle_state.check_changelogs(ledger, simulation.workers[-1].app, stores)
+        yield from oracle_state.check_changelogs(ledger, simulation.kafka, workers[-1].app, stores)
         yield from oracle_state.check_sinks(plan, processed, self._databases, simulation.directory)
 
     def _report(self, problems: Iterable[Problem]) -> None:

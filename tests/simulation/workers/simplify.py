@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import chain
 from typing import TypeVar
 
 from simulation.workers.model import (
     AGGREGATES,
     JOIN_SOURCES,
+    Action,
     Agent,
     Error,
     Plan,
@@ -16,7 +18,9 @@ from simulation.workers.model import (
     Source,
     Step,
     Style,
+    Version,
 )
+from simulation.workers.upgrade_plan import rebuild_units, renamable
 
 T = TypeVar("T")
 
@@ -45,6 +49,7 @@ def simplifications(plan: Plan) -> Iterator[Plan]:
 
 def _variants(plan: Plan) -> Iterator[Plan]:
     yield from (replace(plan, faults=each) for each in _subsets(plan.faults))
+    yield from (replace(plan, versions=each) for each in _simpler_upgrades(plan.versions))
     yield from (replace(plan, agents=each) for each in _subsets(plan.agents))
     yield from (replace(plan, workers=each) for each in range(1, plan.workers))
     yield from (replace(plan, **{name: value}) for name, value in SIMPLEST_VALUES.items())
@@ -60,6 +65,34 @@ def _variants(plan: Plan) -> Iterator[Plan]:
         # The limit on records in flight must not be below the default batch size.
         if name != "run_records" or "in_flight_records" not in plan.settings:
             yield replace(plan, settings={k: v for k, v in plan.settings.items() if k != name})
+
+
+def _simpler_upgrades(versions: tuple[Version, ...]) -> Iterator[tuple[Version, ...]]:
+    yield from (versions[:count] for count in range(1, len(versions)))
+    yield tuple(replace(each, omitted=()) for each in versions)
+    for version in versions[1:]:
+        for simpler in _simpler_versions(version, is_last=version is versions[-1]):
+            yield tuple(simpler if each is version else each for each in versions)
+
+
+def _simpler_versions(version: Version, *, is_last: bool) -> Iterator[Version]:
+    operations = version.operations
+    if is_last:  # A later version needs this one to become active.
+        started = [each.action for each in operations].index(Action.START) + 1
+        yield from (
+            replace(version, operations=operations[:n]) for n in range(started, len(operations))
+        )
+    for operation in operations:
+        if operation.action not in (Action.START, Action.CUTOVER):
+            yield replace(version, operations=tuple(e for e in operations if e is not operation))
+        for simpler in (
+            *(replace(operation, faults=each) for each in _subsets(operation.faults)),
+            *(replace(operation, kills=each) for each in _subsets(operation.kills)),
+        ):
+            changed = tuple(simpler if each is operation else each for each in operations)
+            yield replace(version, operations=changed)
+    for plain in ({"workers": 1}, {"renamed": ()}, {"rebuild": (), "rebuilds_all": False}):
+        yield replace(version, **plain)
 
 
 def _simpler_agents(agent: Agent) -> Iterator[Agent]:
@@ -100,9 +133,19 @@ def _without_dangling_references(plan: Plan) -> Plan:
         )
         agents.append(replace(agent, failures=failures))
     pause, edit = plan.pause, plan.state_edit
+    declared = {*renamable(plan), *chain.from_iterable(rebuild_units(plan))}
+    versions = tuple(
+        replace(
+            each,
+            rebuild=tuple(filter(declared.__contains__, each.rebuild)),
+            renamed=tuple(filter(declared.__contains__, each.renamed)),
+        )
+        for each in plan.versions
+    )
     return replace(
         plan,
         agents=tuple(agents),
+        versions=versions,
         records=records,
         queries=tuple(each for each in plan.queries if each.table in tables),
         pause=pause if pause and any(each.name == pause.agent for each in agents) else None,

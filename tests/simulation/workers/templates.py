@@ -14,9 +14,10 @@ from onceflow.errors import HistoryGone
 from simulation.workers.library import Entry
 from simulation.workers.library import id_of, items, pairs_in, passes_filter, values_in, weight
 
-# The simulation defines worker_id, service, databases and directory.
+# The simulation defines worker_id, has_flags, service, databases and directory.
 membership = {{"worker_id": worker_id}} if worker_id else {{}}
-app = onceflow.App("{app_id}", {settings}, **membership)
+flags = dict({flags}) if has_flags else {{}}
+app = onceflow.App("{app_id}", {settings}, **membership, **flags)
 out = app.topic("out", key_type=str, value_serializer="json")"""
 
 SINK_CODE = {
@@ -41,7 +42,7 @@ async def close_{table}(key, tags):
 _WINDOWS = (
     _ON_CLOSE
     + """\
-{table} = app.Table("{table}", default=list, on_window_close=close_{table}, late="late-{table}")
+{table} = app.Table("{name}", default=list, on_window_close=close_{table}, late="late-{table}")
 {table} = {table}."""
 )
 _SESSIONS = _WINDOWS + "session({gap}, grace={grace}, merge=operator.add)"
@@ -54,10 +55,10 @@ async def expire_{table}(key, tag):
         await out.send(key=key, value=["deadline", "{table}", "again", tag + " again", at_s])
     await service.finish_callback(tag)
 
-{table} = app.Timers("{table}", on_due=expire_{table}, OPTIONS)"""
+{table} = app.Timers("{name}", on_due=expire_{table}, OPTIONS)"""
 _AGGREGATE = """\
 {table} = app.windowed_aggregate(
-    "{table}",
+    "{name}",
     onceflow.WINDOWS, grace={grace}, late="late-{table}"),
     value="weight",
     aggregates=("count", "sum"),
@@ -68,19 +69,19 @@ _AGGREGATE = """\
 )"""
 
 TABLE_CODE = {
-    Step.COUNT: '{table} = app.Table("{table}", default=int)',
-    Step.BALANCE: '{table} = app.Table("{table}", default=int)',
-    Step.LIST: '{table} = app.Table("{table}", default=list)',
-    Step.NESTED: '{table} = app.Table("{table}")',
-    Step.MODEL: '{table} = app.Table("{table}", default=Entry, value_type=Entry)',
-    Step.SET: '{table} = app.SetTable("{table}")',
-    Step.GLOBAL: '{table} = app.GlobalTable("{table}", default=int)',
+    Step.COUNT: '{table} = app.Table("{name}", default=int)',
+    Step.BALANCE: '{table} = app.Table("{name}", default=int)',
+    Step.LIST: '{table} = app.Table("{name}", default=list)',
+    Step.NESTED: '{table} = app.Table("{name}")',
+    Step.MODEL: '{table} = app.Table("{name}", default=Entry, value_type=Entry)',
+    Step.SET: '{table} = app.SetTable("{name}")',
+    Step.GLOBAL: '{table} = app.GlobalTable("{name}", default=int)',
     Step.TIMER: """
 async def fire_{table}(tag, key):{fee}
     await out.send(key=key, value=["fired", tag])
     await service.finish_timer(tag)
 
-{table} = app.Timers("{table}", on_due=fire_{table}, grace={grace})""",
+{table} = app.Timers("{name}", on_due=fire_{table}, grace={grace})""",
     Step.DEADLINE: _DEADLINE.replace("NOW", "faust.current_event().timestamp").replace(
         "OPTIONS", "grace={grace}"
     ),
@@ -91,10 +92,10 @@ async def fire_{table}(tag, key):{fee}
     Step.SLOW_SESSION: _SESSIONS,
     Step.EXPIRING: _ON_CLOSE
     + """\
-{table} = app.Table("{table}", default=list, on_window_close=close_{table})
+{table} = app.Table("{name}", default=list, on_window_close=close_{table})
 {table} = {table}.tumbling({size}, expires=15)""",
     Step.SLIDING: """\
-{table} = app.Table("{table}", default=str, late="late-{table}")
+{table} = app.Table("{name}", default=str, late="late-{table}")
 {table} = {table}.sliding({size}, merge=operator.add, grace={grace})""",
     Step.DOWNSTREAM: """
 {table}_results = app.topic("{table}-results", key_type=str, value_serializer="json")
@@ -107,7 +108,7 @@ async def close_{table}(key, tags):
 async def close_{table}_total(key, tags):
     await out.send(key=key[0], value=["closed", "{table}_total", key[1], tags])
 
-{table} = app.Table("{table}", default=list, on_window_close=close_{table}, late="late-{table}")
+{table} = app.Table("{name}", default=list, on_window_close=close_{table}, late="late-{table}")
 {table} = {table}.tumbling({size}, grace={grace})
 {table}_total = app.Table("{table}_total", default=list, on_window_close=close_{table}_total)
 {table}_total = {table}_total.tumbling({size}, grace=0)
@@ -129,7 +130,7 @@ async def fire_{table}(key, tags):
 async def close_{table}_rollup(key, tags):
     await out.send(key=key[0], value=["closed", "{table}_rollup", key[1], tags])
 
-{table} = app.Table("{table}", default=list, on_window_close=close_{table}, late="late-{table}")
+{table} = app.Table("{name}", default=list, on_window_close=close_{table}, late="late-{table}")
 {table} = {table}.session({gap}, grace={grace}, merge=operator.add)
 {table}_timers = app.Timers("{table}_timers", on_due=fire_{table}, grace={grace})
 {table}_rollup = app.Table("{table}_rollup", default=list, on_window_close=close_{table}_rollup)

@@ -103,6 +103,10 @@ class Cluster:
         """Return a group's committed offsets."""
         return self._broker.offsets[group].decided()
 
+    def has_members(self, group: str) -> bool:
+        """Return whether a group has members, including those whose session has yet to expire."""
+        return group in self._broker.groups and bool(self._broker.groups[group].members)
+
     def lag(self, group: str, topics: Iterable[str]) -> int:
         """Return the number of committed records at or above a group's committed offsets."""
         offsets = {p: each.offset or 0 for p, each in self.committed(group).items()}

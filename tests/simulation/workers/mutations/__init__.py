@@ -13,10 +13,15 @@ from contextlib import closing
 from itertools import count
 from typing import NamedTuple
 
-from simulation.workers.mutations import past_faults, protocol_variants
+from simulation.workers.mutations import past_faults, protocol_variants, upgrade_variants
+from simulation.workers.plan import upgrade_seeds
 from simulation.workers.sweep import Outcome, run_requests
 
-MUTATIONS = {each.name: each for each in (*past_faults.MUTATIONS, *protocol_variants.MUTATIONS)}
+MUTATIONS = {
+    each.name: each
+    for module in (past_faults, protocol_variants, upgrade_variants)
+    for each in module.MUTATIONS
+}
 
 VARIABLE = "ONCEFLOW_MUTATION"
 """The environment variable that names the mutation of a subprocess."""
@@ -49,7 +54,8 @@ def subprocess_options(name: str) -> dict:
 def search(name: str, first_seed: int = 0, jobs: int = 1, limit_s: float = HUNT_S) -> Search:
     """Sweep until a seed fails with a mutation and passes without it."""
     options, scenario = subprocess_options(name), MUTATIONS[name].scenario
-    requests = ({"seed": seed, "scenario": scenario} for seed in count(first_seed))
+    candidates = (upgrade_seeds if MUTATIONS[name].needs_upgrade else count)(first_seed)
+    requests = ({"seed": seed, "scenario": scenario} for seed in candidates)
     seeds, cpu_s = 0, 0.0
     with closing(run_requests(requests, jobs=jobs, **options)) as outcomes:
         for outcome in outcomes:

@@ -21,9 +21,18 @@ class Mutation:
 
     Attributes:
         scenario: The directed scenario that shows it, if generated programs rarely or never do.
+        needs_upgrade: Whether only seeds with an upgrade can show it.
     """
 
-    def __init__(self, name: str, description: str, *edits: Edit, scenario: str = "") -> None:
+    def __init__(
+        self,
+        name: str,
+        description: str,
+        *edits: Edit,
+        scenario: str = "",
+        needs_upgrade: bool = False,
+    ) -> None:
+        self.needs_upgrade = needs_upgrade
         self.scenario = scenario
         self.name = name
         self.description = description

@@ -1,0 +1,34 @@
+"""Broken variants of an upgrade. Each omits one rule that the carried state depends on."""
+
+from __future__ import annotations
+
+from simulation.workers.mutations.source import Edit, Mutation
+
+BACKLOG = "operate.upgrade.backlog"
+
+MUTATIONS = (
+    Mutation(
+        "cutover-before-copy",
+        "A cutover does not wait until the carried tables are copied.",
+        Edit(BACKLOG, "[*internal, *await self._copy_positions(standby)]", "internal"),
+        needs_upgrade=True,
+    ),
+    Mutation(
+        "skipped-offsets-stay",
+        "A standby does not adopt the offsets of skipped input, and a cutover does not require it.",
+        Edit("engine.commit.standby", "offsets.update(self._skips(offsets))", "pass"),
+        Edit("engine.commit.standby", " or self._skips(committed)", ""),
+        Edit(
+            BACKLOG,
+            "        else:\n            work =",
+            "        elif partition.topic not in skipped:\n            work =",
+        ),
+        needs_upgrade=True,
+    ),
+    Mutation(
+        "copy-misses-tombstones",
+        "A copy resumes although compaction has removed tombstones since its position.",
+        Edit("engine.tables.table_copies", "return is_old and ", "return False and "),
+        scenario="rollback_after_tombstones_expired",
+    ),
+)
