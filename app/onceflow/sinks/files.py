@@ -134,11 +134,12 @@ class Files(Participant):
         Args:
             scope: Identifies the application and its Kafka cluster.
         """
-        if self._opened is not None:
+        root = self._directory / ".onceflow" / scope.scope / self.name
+        if self._opened is not None and self._opened.branches.waiting.parent == root:
             self._opened.start()
             return
+        self.close()
         place = settle(self._directory, self._location, host_identity())
-        root = self._directory / ".onceflow" / scope.scope / self.name
         branches = BranchStore(root)
         roller = Roller(self._directory, root, self._limits, token_hex(8), branches, self.name)
         try:
@@ -219,6 +220,7 @@ class Files(Participant):
             if opened.branches.branches() or not opened.roller.roll_all():
                 raise OSError(EBUSY, "another process is using it")
             rmtree(root := opened.branches.waiting.parent)
+        self._opened = None
         with suppress(OSError):  # Another sink may have the same directory.
             root.parent.rmdir()
         return True

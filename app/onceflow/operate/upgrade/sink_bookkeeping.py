@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import closing
-from copy import copy
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from onceflow.engine.clients.topics import outbox_topic
@@ -70,9 +69,9 @@ async def check_sinks(runtime: Runtime, version: str) -> SinkFindings:
 
 
 def _in_doubt(sink: Participant, scope: Scope) -> str:
-    with closing(copy(sink)) as opened:  # A sink serves only the scope that it was first opened in.
-        opened.open(scope)
-        count = len(opened.branches())
+    with closing(sink):
+        sink.open(scope)
+        count = len(sink.branches())
     if not count:
         return ""
     return (
@@ -88,9 +87,9 @@ async def _undelivered(
     lows = await clients.admin.earliest(Partition(name, number) for number in numbers)
 
     def has_rows() -> bool:
-        with closing(copy(sink)) as opened:
-            opened.open(scope)
-            progress, rejected = opened.progress(), opened.untold(numbers)
+        with closing(sink):
+            sink.open(scope)
+            progress, rejected = sink.progress(), sink.untold(numbers)
         starts = dict(lows)
         for partition, low in lows.items():
             at = progress.get(partition.number)
@@ -129,6 +128,6 @@ async def delete_bookkeeping(runtime: Runtime, version: str, say: Callable[[str]
 
 
 def _delete(sink: Sink, scope: Scope) -> bool:
-    with closing(copy(sink)) as opened:
-        opened.open(scope)
-        return opened.delete_bookkeeping()
+    with closing(sink):
+        sink.open(scope)
+        return sink.delete_bookkeeping()
