@@ -9,7 +9,7 @@ output resumes immediately and no check is skipped.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -63,7 +63,12 @@ _POLL_S: Final = 0.2
 """How often they are read while the standby catches up."""
 
 _NEAR_S: Final = 2.0
-"""The output is paused only once both versions clear their backlog within this time."""
+_NEAR_COMMITS: Final = 3
+"""The output is paused only once both versions clear their backlog within this time, or within this
+many commits if those take longer. A record needs one commit for each topic that it passes."""
+
+_ROUND_S_MAX: Final = 10.0
+"""How long one attempt to clear the backlog waits for those commits."""
 
 _SAY_S: Final = 5.0
 """How often a waiting command reports the cause."""
@@ -170,8 +175,8 @@ class Cutover:
         """Cut over; return the seconds of the pause. Raises as `cut_over`."""
         while True:
             try:
-                if await self._attempt():
-                    break
+                await self._attempt()
+                break
             except _TRANSIENT as error:
                 if env.monotonic() > self._deadline_s:
                     raise
@@ -193,29 +198,27 @@ class Cutover:
                 "this command again."
             )
 
-    async def _attempt(self) -> bool:
-        """Return whether the standby is active, or whether the cutover has to begin again."""
+    async def _attempt(self) -> None:
         found = await self._take_control()
         if found is None:
-            return True
+            return
         if self._options.accept:
             accept(definition_risks(found), self._say)
         else:  # Warnings are premature while the standby may be far behind.
             refuse(found.active.name, (await self._checks.run(found)).blockers)
         await self._assign(Stage.SPEAKS, Stage.FOLLOWS, self._call_permission(found.standby))
-        requested = self._number
         if not self._options.accept:
-            await self._check(await self._catch_up(requested, is_final=False))
-        await self._catch_up(requested, is_final=True)
-        self._paused_at_s = env.monotonic()
-        await self._assign(Stage.FINISHES, Stage.FOLLOWS)
-        try:
-            return await self._switch()
-        except OnceflowError:
-            # A failed write gives up the id: its outcome may be that the standby is active.
-            if self._writer is not None and self._writer.holds_id:
-                await self._assign(Stage.SPEAKS, Stage.FOLLOWS)
-            raise
+            await self._check(await self._catch_up(is_final=False))
+        while True:
+            await self._catch_up(is_final=True)
+            try:
+                if await self._switch():
+                    return
+            except OnceflowError:
+                # A failed write gives up the id: its outcome may be that the standby is active.
+                if self._writer is not None and self._writer.holds_id:
+                    await self._assign(Stage.SPEAKS, Stage.FOLLOWS)
+                raise
 
     async def _take_control(self) -> Progress | None:
         """Fence other commands, and cancel their cutover; return None if the standby is active."""
@@ -289,68 +292,76 @@ class Cutover:
                 self._say(f"Warning: {warning}")
         refuse(found.active.name, risks.blockers)
 
-    async def _catch_up(self, requested: int, *, is_final: bool) -> Progress:
+    async def _catch_up(self, *, is_final: bool) -> Progress:
         """Wait until the pause would be short; if ``is_final``, also for a window boundary."""
         stream_time = _StreamTime()
         while True:
-            found, causes = await self._clear_backlog(requested)
+            found, causes = await self._clear_backlog()
             overlaps = is_final and not self._options.now and bool(found.overlap_ms)
             if not causes and not overlaps:
                 return found
             if not self._options.accept:
                 refuse(found.active.name, definition_risks(found))
-            unchanged = f"Nothing was changed: {found.active.name} is still active."
             if stream_time.stands_still(found.active) and overlaps:
                 raise OnceflowError(
                     f"Cannot cut over: {describe_overlap(found)}. The watermark is not advancing, "
-                    f"because no newer records are arriving. {unchanged} Run the command again "
-                    "when records arrive, or with --now."
+                    "because no newer records are arriving. Nothing was changed: "
+                    f"{found.active.name} is still active. Run the command again when records "
+                    "arrive, or with --now."
                 )
             cause = "; ".join(causes or [describe_overlap(found)])
             if env.monotonic() > self._deadline_s:
-                raise OnceflowError(
-                    f"{found.standby.name} was not ready for the cutover within "
-                    f"{self._options.wait_s:.0f} s: {cause}. {unchanged} Run the command again, or "
-                    "increase --wait."
-                )
+                raise self._timeout(cause)
             if env.monotonic() - self._said_s > _SAY_S:
                 self._said_s = env.monotonic()
                 self._say(f"Waiting: {cause}.")
             await asyncio.sleep(_POLL_S)
 
-    async def _clear_backlog(self, requested: int) -> tuple[Progress, list[str]]:
-        """Give the versions `_NEAR_S` to clear their present backlog; describe what remains.
+    def _timeout(self, cause: str) -> OnceflowError:
+        return OnceflowError(
+            f"{self._versions.standby} was not ready for the cutover within "
+            f"{self._options.wait_s:.0f} s: {cause}. Nothing was changed: {self._versions.active} "
+            "is still active. Run the command again, or increase --wait."
+        )
 
-        Every worker must also have seen role number ``requested``, after which it watches its role
-        closely.
-        """
+    async def _clear_backlog(self) -> tuple[Progress, list[str]]:
+        """Give the versions a moment to clear their present backlog; describe what remains."""
         found = await self._look()
         if causes := missing_workers(found.active, found.standby):
             return found, causes
         ranges = await self._backlog.ranges(found.active, found.standby)
         targets = {(each.subject, each.partition): each.end for each in ranges}
-        # A new role number makes the workers record their copy positions and closed windows.
-        await self._assign(Stage.SPEAKS, Stage.FOLLOWS)
-        until_s = env.monotonic() + _NEAR_S
+        began_s, commits, has_committed = env.monotonic(), 0, True
         while True:
+            if has_committed and commits < _NEAR_COMMITS:
+                # A new role number makes workers commit, and record copy positions and windows.
+                await self._assign(Stage.SPEAKS, Stage.FOLLOWS)
+                commits += 1
             await asyncio.sleep(_POLL_S)
             found = await self._look()
             active, standby = found.active, found.standby
             causes = missing_workers(active, standby)
-            for version in (active, standby):
-                aware = {name for name, at in version.reports.items() if at.number >= requested}
-                causes += busy_workers(version, {*version.owners.values()} - aware)
             ranges = await self._backlog.ranges(active, standby)
             backlog = await self._backlog.with_records(_up_to(targets, ranges))
             causes += describe_backlog(active, standby, backlog)
-            if not causes or env.monotonic() > until_s:
-                return found, causes
+            # Reports of the latest role number have the current window boundaries.
+            unaware = [*_unaware_workers(active), *_unaware_workers(standby)]
+            has_committed = not unaware
+            elapsed_s = env.monotonic() - began_s
+            is_over = not causes or (commits == _NEAR_COMMITS and elapsed_s > _NEAR_S)
+            if (has_committed and is_over) or elapsed_s > _ROUND_S_MAX:
+                return found, [*causes, *unaware]
 
     async def _switch(self) -> bool:
         """Take the steps during which the output is paused; return False if it was resumed."""
+        self._paused_at_s = env.monotonic()
+        await self._assign(Stage.FINISHES, Stage.FOLLOWS)
         found = await self._settle()
         if found.overlap_ms and not self._options.now:  # Another window has closed meanwhile.
+            if env.monotonic() > self._deadline_s:
+                raise self._timeout(describe_overlap(found))
             await self._assign(Stage.SPEAKS, Stage.FOLLOWS)
+            self._say("Output was resumed, because a window boundary was missed. Trying again.")
             return False
         await self._assign(Stage.FINISHES, Stage.READY)
         found = await self._settle()
@@ -410,6 +421,12 @@ Place = InputOffsets
 
 def _has_taken_over(standby: Version, active: Version) -> bool:
     return standby.role.stage is Stage.SPEAKS and active.role.stage is Stage.RESTS
+
+
+def _unaware_workers(version: Version) -> Iterator[str]:
+    """Describe the owners of partitions that have not reported with the current role number."""
+    aware = {name for name, at in version.reports.items() if at.number == version.role.number}
+    return busy_workers(version, {*version.owners.values()} - aware)
 
 
 def _up_to(targets: Mapping[tuple[str, Partition], int], ranges: list[Backlog]) -> list[Backlog]:
