@@ -32,6 +32,10 @@ def test_flights_are_verified_though_workers_are_killed():
     assert outcome.verified
     assert outcome.survived == 2
     assert outcome.commits > 2
+    assert outcome.tables == {
+        "carried": ["hourly", "never-departed", "skies"],
+        "rebuilt": ["aircraft", "by-weather"],
+    }
 
 
 @pytest.mark.long
@@ -45,6 +49,7 @@ def test_flights_are_verified_though_workers_are_killed():
         (Breakage.MISPLACE, "wrong"),
         (Breakage.EARLY, "doubled"),
         (Breakage.TWICE, "doubled"),
+        (Breakage.MISCOPY, "wrong"),
     ],
 )
 def test_a_broken_run_fails_with_its_symptom(breakage, symptom):

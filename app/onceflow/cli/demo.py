@@ -21,7 +21,7 @@ Seed = Annotated[
 ]
 
 
-Break = Literal["drop", "double", "stale", "misplace", "early", "twice"]
+Break = Literal["drop", "double", "stale", "misplace", "early", "twice", "miscopy"]
 """Ways to break a run on purpose."""
 
 
@@ -36,7 +36,8 @@ def demo(
             help="Inject a fault to show that verification reports FAILED: lose flights (drop), "
             "count some flights twice (double), write outdated table entries (stale), move "
             "entries to the wrong partitions (misplace), or make the new version emit output "
-            "before the cutover (early) or emit windows again (twice).",
+            "before the cutover (early), emit windows again (twice) or skip entries of a carried "
+            "table (miscopy).",
         ),
     ] = None,
     flights: Flights = None,

@@ -5,7 +5,8 @@ what each aircraft flew. Nothing in it deals with failures: that outputs, tables
 together is onceflow's part.
 
 It has two versions. The second one has windows of one hour by weather instead of three, and counts
-what an aircraft flew for each airline, because some fly for several.
+what an aircraft flew for each airline, because some fly for several. It rebuilds these two tables
+from the flights, and carries the other three over from the first version.
 
 Run it by hand with ``onceflow worker onceflow.demo.app:app``.
 """
@@ -39,10 +40,13 @@ from onceflow.demo.names import (
 from onceflow.sinks import Files, PostgreSQL, SQLite
 
 version = int(os.environ.get(VERSION, "1"))
+first_id = os.environ.get("ONCEFLOW_DEMO_APP", "flights")
 
 app = onceflow.App(
-    os.environ.get("ONCEFLOW_DEMO_APP", "flights"),
+    first_id,
     version=version,
+    upgrade_from=None if version == 1 else first_id,
+    rebuild=[] if version == 1 else ["by-weather", "aircraft"],
     broker=os.environ.get("ONCEFLOW_DEMO_BROKER", "onceflow://127.0.0.1:9092"),
     topic_partitions=4,
     web_enabled=False,  # there are no web views to serve

@@ -1,7 +1,7 @@
 """Changes the application while flights come: its version, and the number of its partitions.
 
-The first version has one worker. The second one follows it from the beginning, so that it has the
-weather before the first flight as well, and takes over behind some flight.
+The first version has one worker, and has processed flights when the second one starts. The second
+version copies three tables and rebuilds two, and becomes active while more flights are published.
 """
 
 from __future__ import annotations
@@ -9,17 +9,22 @@ from __future__ import annotations
 import asyncio
 import re
 
+import orjson
+
 from onceflow.demo.course import LOOK_S, Course, off_loop
-from onceflow.demo.names import APP_ID, PARTITIONS
+from onceflow.demo.names import APP_ID, FORMER_ID, PARTITIONS
 from onceflow.demo.publish import FlightRow, publish_flights
-from onceflow.demo.workers import WorkerEnded
+from onceflow.demo.workers import DemoProcess, WorkerEnded
 from onceflow.kafka.configuration import ClientConfig
 
 _FINISHES = '"role":"finishes"'
 """What the old version logs when the switch has begun."""
 
 _TAKEN_BACK = re.compile("is still active|is active again")
-"""What ``onceflow succession`` says if workers were too slow. It may be run again."""
+"""What ``onceflow upgrade cutover`` says if workers were too slow. It may be run again."""
+
+_CUTOVER_LOAD_S = 6
+"""Seconds over which flights are published from the start of the cutover command."""
 
 _MOVING = "moving the rows of"
 """What ``onceflow rescale`` says of each table."""
@@ -57,32 +62,72 @@ class Changes:
         self._course = course
         self._kills = kills
 
-    async def version(self, flights: list[FlightRow]) -> None:
-        """Publish flights, and let the new version take over behind some of them.
+    async def version(self, flights: list[FlightRow]) -> dict[str, list[str]]:
+        """Publish flights, and upgrade to the new version on the way.
+
+        Returns:
+            The names of the tables that were "carried" and "rebuilt", as onceflow reports them.
 
         Raises:
-            WorkerEnded: the switch failed.
+            WorkerEnded: a command failed.
         """
         course, cast, tell = self._course, self._course.cast, self._course.display.tell
-        switch = cast.switch
-        publishing = asyncio.create_task(publish_flights(self._config, flights))
-        await course.until(lambda: course.former.flights_done >= len(flights) // 2)
+        half = len(flights) // 2
+        await publish_flights(self._config, flights[:half])
+        await course.until(lambda: course.former.flights_done >= half)
         tell(f"blue/green upgrade to {APP_ID}, which has different windows and a new aircraft key")
-        switch.start()
-        while (code := await off_loop(lambda: switch.wait(LOOK_S / 10))) != 0:
+        cast.heir.start()
+        await course.until(lambda: bool(course.watch.owners))
+        tables = await self._treatments()
+        for treatment, names in tables.items():
+            tell(f"{treatment} tables: {', '.join(names)}")
+        rate = 1 + half // _CUTOVER_LOAD_S
+        await asyncio.gather(publish_flights(self._config, flights[half:], rate), self._cut_over())
+        await off_loop(cast.former.stop)
+        await self._finish()
+        await off_loop(cast.heir.stop)
+        return tables
+
+    async def _treatments(self) -> dict[str, list[str]]:
+        """Return the table names by treatment, as soon as the new version has planned them."""
+        command = self._course.cast.upgrade["status"]
+        tables: dict[str, list[str]] = {}
+        while not tables:
+            command.log_path.unlink(missing_ok=True)
+            if code := await self._run(command):
+                raise _failure(command, code)
+            printed = command.log()  # Messages may precede the document.
+            for table in orjson.loads(printed[printed.index("{") :])["tables"]:
+                tables.setdefault(table["treatment"], []).append(table["name"])
+        return {treatment: sorted(tables[treatment]) for treatment in sorted(tables)}
+
+    async def _cut_over(self) -> None:
+        course, cast = self._course, self._course.cast
+        command = cast.upgrade["cutover"]
+        course.display.tell("running onceflow upgrade cutover --execute")
+        command.start()
+        while (code := await off_loop(lambda: command.wait(LOOK_S / 10))) != 0:
             if self._kills > 1 > course.kills and _FINISHES in cast.former.log():
                 await course.kill_heir()
             await course.look()
-            if code and _TAKEN_BACK.search(switch.log_tail()):
-                switch.start()
+            if code and _TAKEN_BACK.search(command.log_tail()):
+                command.start()
             elif code:
-                raise WorkerEnded(
-                    f"onceflow succession exited with code {code}:\n{switch.log_tail()}"
-                )
-        tell(re.findall(f"{APP_ID} is now active.*", switch.log())[-1])
-        await publishing
-        for process in (cast.former, cast.heir):
-            await off_loop(process.stop)
+                raise _failure(command, code)
+        course.display.tell(re.findall(f"{APP_ID} is now active.*", command.log())[-1])
+
+    async def _finish(self) -> None:
+        command = self._course.cast.upgrade["finish"]
+        self._course.display.tell(f"running onceflow upgrade finish, which deletes {FORMER_ID}")
+        if code := await self._run(command):
+            raise _failure(command, code)
+
+    async def _run(self, command: DemoProcess) -> int:
+        """Run a command while watching the workers; return its exit code."""
+        command.start()
+        while (code := await off_loop(lambda: command.wait(LOOK_S))) is None:
+            await self._course.look()
+        return code
 
     async def partitions(self, flights: list[FlightRow], count: int) -> None:
         """Give the application more partitions while flights are published.
@@ -140,6 +185,8 @@ class Changes:
                 elif code == _NOT_YET and _START_WORKERS in said:
                     return False
                 else:
-                    raise WorkerEnded(
-                        f"onceflow rescale exited with code {code}:\n{command.log_tail()}"
-                    )
+                    raise _failure(command, code)
+
+
+def _failure(command: DemoProcess, code: int) -> WorkerEnded:
+    return WorkerEnded(f"The command {command.kind} exited with code {code}:\n{command.log_tail()}")

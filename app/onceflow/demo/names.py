@@ -51,7 +51,7 @@ def participant_of(schema: str) -> str:
 def repartitioned(app_id: str) -> str:
     """The topic of ``group_by``, named by Faust: agent, topic, name of the grouping.
 
-    In a version that follows another one, its id comes first.
+    In a version that began with an upgrade, its id comes first.
     """
     name = "aircraft-totals-flights-tail-repartition"
     return name if app_id == FORMER_ID else f"{app_id}-{name}"

@@ -1,10 +1,10 @@
 """The main job from beginning to verdict.
 
-Theory of operation: a local Kafka is started, and the weather is published. Two versions of the
-application keep it in a GlobalTable, with one worker each; so both have all of it before the first
-flight, as a join with a table needs. Then flights are published. The first version processes them,
-and the second one follows in silence, until it takes over behind some flight (`changes`). From then
-on it has two workers, and gets more partitions on the way.
+Theory of operation: a local Kafka is started, and the weather is published. The first version of
+the application has all of it in a GlobalTable before the first flight, as a join with a table
+needs. The weather is then deleted from its topic, so the second version can only get it by carrying
+that table over. Flights are published, and the application is upgraded on the way (`changes`). From
+then on it has two workers, and gets more partitions.
 
 Meanwhile workers are killed by SIGKILL, and their supervisor starts them again: one of the new
 version while it takes over, and one between the prepare of its rows in files and Kafka's decision,
@@ -20,8 +20,9 @@ import os
 import shutil
 import tempfile
 import time
+from collections.abc import Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from onceflow.demo.changes import Changes
@@ -35,6 +36,7 @@ from onceflow.demo.names import (
     REPORTS,
     WEATHER,
     WINDOWS,
+    partitions_of,
 )
 from onceflow.demo.postgres_place import PostgresPlace, find_place
 from onceflow.demo.publish import (
@@ -67,6 +69,9 @@ QUICK_FLIGHTS = 27_004
 _FORMER_PART = 16
 """One flight in so many is published before and while the version changes."""
 
+_FORMER_FLIGHTS_MIN = 1_200
+"""A short run publishes more than that part, so that the first version closes some windows."""
+
 
 @dataclass(frozen=True, slots=True)
 class Plan:
@@ -95,7 +100,8 @@ class RunResult:
     """How a run ended.
 
     Fields: the errors in the results, flights processed, number of kills, kills survived, commits,
-    seconds from the first flight to the last commit, seconds of each recovery.
+    seconds from the first flight to the last commit, seconds of each recovery, names of the tables
+    that the upgrade "carried" and "rebuilt".
     """
 
     findings: Findings
@@ -105,6 +111,7 @@ class RunResult:
     commits: int
     processing_s: float
     recoveries_s: tuple[float, ...]
+    tables: Mapping[str, list[str]] = field(default_factory=dict[str, list[str]])
 
     @property
     def verified(self) -> bool:
@@ -207,7 +214,9 @@ class _Job:
             last_hour = max(flight.hour for flight in flights)
             weather = [seen for seen in read_weather(directory) if seen.hour <= last_hour]
             await self._prepare(weather)
-            seconds = await self._process(flights)
+            began_s = time.monotonic()
+            tables = await self._process(flights)
+            seconds = time.monotonic() - began_s
             for process in (self._cast.workers, *self._cast.members):
                 await off_loop(process.stop)
             if self._plan.breakage is Breakage.STALE:
@@ -230,12 +239,13 @@ class _Job:
             commits=self._course.commits,
             processing_s=seconds,
             recoveries_s=tuple(kill.recovery_s or 0.0 for kill in kills),
+            tables=tables,
         )
         self._tell_outcome(outcome, truth, directory)
         return outcome
 
     async def _prepare(self, weather: list[WeatherRow]) -> None:
-        """Make the topics, and have the weather in the GlobalTables before the first flight.
+        """Make the topics, and move the weather into the GlobalTable before the first flight.
 
         Raises:
             ConfigError: the topics exist, on a Kafka that is not ours.
@@ -255,20 +265,17 @@ class _Job:
         )
         self._cast.former.start()
         await publish_weather(self._config, weather)
-        await self._course.until(lambda: bool(self._former.owners))
-        self._cast.heir.start()  # it can follow what has begun
-        await self._course.until(
-            lambda: self._former.is_done(WEATHER) and self._watch.is_done(WEATHER)
-        )
+        await self._course.until(lambda: self._former.is_done(WEATHER))
+        await self._admin.delete_records(await self._admin.end_offsets(partitions_of(WEATHER)))
+        self._display.tell("deleted the weather from its topic, as retention would")
 
-    async def _process(self, flights: list[FlightRow]) -> float:
-        """Publish and process all flights, with kills on the way; returns the seconds it took."""
+    async def _process(self, flights: list[FlightRow]) -> dict[str, list[str]]:
+        """Publish and process all flights, with kills; returns the result of `Changes.version`."""
         plan, course = self._plan, self._course
         self._display.tell(f"publishing flights; worker kills planned: {plan.kills}")
-        began_s = time.monotonic()
         changes = Changes(self._config, course, plan.kills)
-        part = len(flights) // _FORMER_PART
-        await changes.version(flights[:part])
+        part = max(len(flights) // _FORMER_PART, min(len(flights) // 2, _FORMER_FLIGHTS_MIN))
+        tables = await changes.version(flights[:part])
         self._display.tell(f"running onceflow worker --processes {plan.workers}")
         if plan.partitions > PARTITIONS:
             await changes.partitions(flights[part:], plan.partitions)
@@ -278,7 +285,7 @@ class _Job:
         while course.kills < plan.kills:
             await course.kill(course.kills % plan.workers)
         await course.until_all_is_read()
-        return time.monotonic() - began_s
+        return tables
 
     def _tell_outcome(self, outcome: RunResult, truth: Truth, directory: Path) -> None:
         for example in outcome.findings.examples:
@@ -294,6 +301,7 @@ class _Job:
                 "recovery times": recoveries or "none",
                 "about the rate": "each flight passes through four agents into tables, a database "
                 "and files; the rates in the README are for one agent, per CPU-second",
+                **{f"{kind} tables": ", ".join(names) for kind, names in outcome.tables.items()},
                 "compared": f"{outcome.findings.rows:,} windows and totals, "
                 f"{outcome.flights:,} reports",
                 **(highlights(truth, directory) if outcome.verified else {}),

@@ -3,7 +3,8 @@
 Dropped and doubled records are the result of an application whose offsets and effects do not commit
 together: ``app`` of this module is the ordinary application with such records. A stale row is the
 trace of a worker that Kafka took for dead, and that goes on writing. A new version that takes over
-too early, or forgets what the old one has sent, sends it again.
+too early, or forgets what the old one has sent, sends it again. One that skips changelog
+records while it copies a carried table has wrong state.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ class Breakage(StrEnum):
     MISPLACE = "misplace"
     EARLY = "early"
     TWICE = "twice"
+    MISCOPY = "miscopy"
 
 
 _COPIES = {Breakage.DROP: 0, Breakage.DOUBLE: 2}
@@ -134,9 +136,24 @@ def forget_windows() -> None:
     closed.bound_ms = earlier
 
 
+def skip_copied_records() -> None:
+    """Let a new version skip the first records of the carried table ``hourly``."""
+    copies: Any = import_module("onceflow.engine.tables.table_copies")
+    right, skipped = copies._rows, list[Any]()  # noqa: SLF001 - the fault is injected here
+
+    def incomplete(copy: Any, runs: list[Any]) -> Any:
+        if copy.table == "hourly" and not skipped:
+            skipped.extend(runs)
+            runs = []
+        return right(copy, runs)
+
+    copies._rows = incomplete  # noqa: SLF001 - the fault is injected here
+
+
 _ENGINE: dict[Breakage, Callable[[], None]] = {
     Breakage.EARLY: speak_early,
     Breakage.TWICE: forget_windows,
+    Breakage.MISCOPY: skip_copied_records,
 }
 
 

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import orjson
 
-from onceflow.demo.names import FLIGHTS, FORMER_ID, VERSION
+from onceflow.demo.names import FLIGHTS, VERSION
 from onceflow.demo.sabotage import VARIABLE, Breakage
 from onceflow.errors import OnceflowError
 from onceflow.localkafka.guard import Tie, guarded
@@ -59,6 +59,7 @@ class DemoProcess:
         directory: Path,
         environ: Mapping[str, str],
     ) -> None:
+        self.kind = name
         self.name = f"{name} {number}"
         self.number = number
         self.log_path = directory / f"{name}-{number}.log"
@@ -182,6 +183,7 @@ class Workers(DemoProcess):
 
 _APP = "onceflow.demo.app:app"
 _ONCEFLOW = [sys.executable, "-c", "from onceflow.cli import main; main()"]
+_UPGRADE_OPTIONS = {"status": "--output=json", "cutover": "--execute", "finish": "--execute"}
 
 
 def worker_process(
@@ -212,23 +214,23 @@ def _rescale_process(
 class Cast:
     """The processes of a run.
 
-    Fields: the only worker of the former version; the first one of the new version, which follows
-    the former; its workers from then on; the members of the replicated group; ``onceflow
-    succession``, which lets the new version take over; ``onceflow rescale``.
+    Fields: the only worker of the former version; the worker of the new version until the cutover;
+    its workers from then on; the members of the replicated group; the ``onceflow upgrade``
+    commands, by name; ``onceflow rescale``.
     """
 
     former: Workers
     heir: Workers
     workers: Workers
     members: list[DemoProcess]
-    switch: DemoProcess
+    upgrade: Mapping[str, DemoProcess]
     rescale: DemoProcess
 
     @property
     def every(self) -> list[DemoProcess]:
         """All of them."""
         versions = self.former, self.heir, self.workers
-        return [*versions, *self.members, self.switch, self.rescale]
+        return [*versions, *self.members, *self.upgrade.values(), self.rescale]
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,13 +250,16 @@ def cast_of(
     if breakage is not None and breakage not in {Breakage.STALE, Breakage.MISPLACE}:
         app_path = "onceflow.demo.sabotage:app"
         environ = {**environ, VARIABLE: breakage.value}
-    new = {**environ, VERSION: "2", "ONCEFLOW_AFTER": FORMER_ID}
+    new = {**environ, VERSION: "2"}
     return Cast(
         worker_process("former", app_path, directory, environ),
         worker_process("heir", app_path, directory, new),
         worker_process(WORKERS, app_path, directory, new, wanted.workers),
         members,
-        DemoProcess("succession", 1, [*_ONCEFLOW, "succession", _APP, "--switch"], directory, new),
+        {
+            name: DemoProcess(name, 1, [*_ONCEFLOW, "upgrade", name, _APP, option], directory, new)
+            for name, option in _UPGRADE_OPTIONS.items()
+        },
         _rescale_process(wanted.partitions, directory, new, breakage),
     )
 
