@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -57,6 +58,7 @@ class Dataflow(NamedTuple):
         internal: the topics that only the standby writes and reads.
         added: the other topics that only the standby reads.
         timed: the tables whose entries become due by event time.
+        external: those of ``added`` that neither version's code names as an output.
     """
 
     processors: Sequence[Processor]
@@ -64,6 +66,7 @@ class Dataflow(NamedTuple):
     internal: frozenset[str]
     added: frozenset[str]
     timed: frozenset[str]
+    external: frozenset[str] = frozenset()
 
 
 class Pairing(NamedTuple):
@@ -91,9 +94,11 @@ def match_tables(pairing: Pairing) -> dict[str, TablePlan]:
     """Pair each table of the standby with that of the active version.
 
     Raises:
-        ConfigError: a table of a new version cannot be carried, and ``rebuild=`` does not list it.
+        ConfigError: a table of a new version cannot be carried, and ``rebuild=`` does not list it,
+            or ``renamed=`` gives two tables the same source.
     """
-    tables = {name: _match(name, pairing) for name in pairing.standby.tables}
+    sources = _sources_of(pairing)
+    tables = {name: _match(name, source, pairing) for name, source in sources.items()}
     newer = pairing.newer
     if not newer.carries_state or pairing.is_rollback:
         return tables
@@ -110,9 +115,24 @@ def match_tables(pairing: Pairing) -> dict[str, TablePlan]:
     return tables
 
 
-def _match(name: str, pairing: Pairing) -> TablePlan:
+def _sources_of(pairing: Pairing) -> dict[str, str]:
+    """Return each table's name in the active version; "" if a renamed table has taken that name."""
+    tables = pairing.standby.tables
+    sources = {name: source_of(name, table, pairing.names) for name, table in tables.items()}
+    renamed = Counter(source for name, source in sources.items() if source != name)
+    if repeated := sorted(source for source, count in renamed.items() if count > 1):
+        raise ConfigError(
+            f"renamed= gives the state of {', '.join(repeated)} to more than one table. No records "
+            "were processed. List each old name only once. See app/docs/blue-green.md."
+        )
+    return {
+        name: "" if source == name and name in renamed else source
+        for name, source in sources.items()
+    }
+
+
+def _match(name: str, source: str, pairing: Pairing) -> TablePlan:
     own, newer = pairing.standby.tables[name], pairing.newer
-    source = source_of(name, own, pairing.names)
     theirs = pairing.active.tables.get(source)
     if theirs is None:
         return TablePlan(Treatment.NEW, own)
@@ -161,6 +181,9 @@ def plan_standby(pairing: Pairing, flow: Dataflow, period: int) -> StandbyPlan:
         skipped=skipped,
         deferred=added - read,
         consumed=read & _union(each.reads for each in running if each.has_output),
+        unfed=flow.external
+        & _union(each.reads for each in running if each.uses & computed)
+        & _union(each.sends for each in running if each.sends.isdisjoint(each.reads)),
     )
 
 
@@ -282,15 +305,15 @@ def changed_tables(published: StandbyPlan, plan: StandbyPlan) -> list[str]:
     entries of its own.
     """
     has_skipped = bool(published.skipped or published.idle_agents)
-    return sorted(
-        name
-        for name, table in plan.tables.items()
-        if (
-            table.is_computed != published.tables[name].is_computed
-            if name in published.tables
-            else table.is_computed and has_skipped and not plan.period
-        )
-    )
+
+    def is_changed(name: str, table: TablePlan) -> bool:
+        before = published.tables.get(name)
+        if before is not None and before.is_computed != table.is_computed:
+            return True
+        lacks_input = has_skipped if before is None else bool(published.skipped & {*table.inputs})
+        return table.is_computed and lacks_input and not plan.period
+
+    return sorted(name for name, table in plan.tables.items() if is_changed(name, table))
 
 
 def _union(sets: Iterable[frozenset[str]]) -> frozenset[str]:

@@ -125,6 +125,8 @@ class StandbyPlan(Struct, frozen=True):
         deferred: the topics that only the standby reads, and only once it is active.
         consumed: the topics that only the standby reads, and whose records it processes in shadow
             mode although they have output, because an event-time table needs them.
+        unfed: the topics between running agents that count as input, because the code sends to them
+            only indirectly. Shadow mode discards those records.
     """
 
     period: int = 0
@@ -135,6 +137,15 @@ class StandbyPlan(Struct, frozen=True):
     skipped: frozenset[str] = frozenset()
     deferred: frozenset[str] = frozenset()
     consumed: frozenset[str] = frozenset()
+    unfed: frozenset[str] = frozenset()
+
+    @property
+    def passed_over(self) -> frozenset[str]:
+        """The topics whose records Kafka may delete unread, without any loss to the standby.
+
+        A version has no claim to the records of a deferred topic before it is first active.
+        """
+        return self.skipped if self.period else self.skipped | self.deferred
 
     @property
     def carried(self) -> dict[str, TablePlan]:

@@ -170,7 +170,8 @@ class Succession:
         manifest: what this version publishes with its next claim.
         plan: what this version does while it is not active.
         frozen: the tables that the open epoch must not change, except by copying.
-        active_positions: how far the active version is in the partitions that both read.
+        active_positions: how far the active version is in the partitions that both read, and the
+            log start of the other partitions that the plan passes over.
         outputs_while_draining: counts the commits that make a check of ``is_delivered`` obsolete.
         waiting_for: what kept this worker's last report from being done.
         on_adopted: functions that are called when ``role`` has changed.

@@ -72,10 +72,11 @@ class StandbyEpochs(EndsWithEpoch):
         succession = self._succession
         if not succession.is_silent or succession.heard is not succession.role:
             return {}
+        topics = succession.plan.passed_over
         return {
             partition: at.offset
             for partition, at in succession.active_positions.items()
-            if partition.topic in succession.plan.skipped
+            if partition.topic in topics
             and partition in self.inflow.suspended
             and at.offset > offsets.get(partition, at.offset)
         }

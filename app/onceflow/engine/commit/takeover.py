@@ -59,6 +59,7 @@ class TakeoverDriver:
 
     def _options(self) -> td.TakeoverOptions:
         succession = self.context.succession
+        is_standby = succession.heard.stage in SILENT
         return td.TakeoverOptions(
             own=self.context.incarnation,
             reset_policy=self.context.reset_policy,
@@ -66,7 +67,7 @@ class TakeoverDriver:
             followed=self.context.followed,
             dead=self.tasks.lives.dead(),
             former=self.context.former_incarnations,
-            skipped=succession.plan.skipped if succession.heard.stage in SILENT else frozenset(),
+            skipped=succession.plan.passed_over if is_standby else frozenset(),
         )
 
     async def run(self) -> None:

@@ -160,7 +160,9 @@ class BoundedRun:
         """Return when nothing is left to do."""
         self._runtime.is_bounded = True
         await self._read()
-        if self.until is RunUntil.CLOSED and self._runtime.has_event_time:
+        # A standby must not advance its stream time: the records after the cutover would be late.
+        may_close = self._runtime.has_event_time and not self._runtime.succession.is_silent
+        if self.until is RunUntil.CLOSED and may_close:
             await self._close()
         while left := await self._left_in_sinks():
             await self._wait(left)

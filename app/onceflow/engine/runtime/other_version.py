@@ -75,8 +75,9 @@ class OtherVersion:
         if role.stage is Stage.FOLLOWS:
             await self._left_out.refresh(role.other, other_notes)
         topics = {partition.topic for partition in committed}
+        starts = await self._log_starts()
         self._planner.plan(role, parts.positions.seen, other_notes, topics)
-        succession.active_positions = {
+        succession.active_positions = starts | {
             partition: _position(at, other_notes, partition)
             for partition, at in committed.items()
             if at.offset is not None
@@ -98,6 +99,14 @@ class OtherVersion:
         found = await self._offsets.committed(other, sorted(asked), Stability.LATEST, OFFSETS_S_MAX)
         read = {partition.topic for partition, at in found.items() if at.offset is not None}
         return {each: at for each, at in found.items() if each.topic in read or not read}
+
+    async def _log_starts(self) -> dict[Partition, ActivePosition]:
+        """Return where deferred topics begin, because retention deletes records while they wait."""
+        plan = self._succession.plan
+        topics = plan.passed_over - plan.skipped
+        waiting = [each for each in self._parts.inflow.suspended if each.topic in topics]
+        starts = await self._parts.clients.admin.earliest(sorted(waiting)) if waiting else {}
+        return {partition: ActivePosition(Offset(start)) for partition, start in starts.items()}
 
     async def _raise_limits(self, limits: Mapping[Partition, int]) -> None:
         """Let agents read further once the carried tables that they use are at least as new.

@@ -79,11 +79,36 @@ class StandbyPlanner:
         allows_calls = settings.silent_calls is SilentCalls.ALLOW
         succession.manifest = replace(manifest, allows_calls=allows_calls)
         succession.ancestors = manifest.ancestors
-        if predecessor_notes is not None and manifest.carries_state:
+        if predecessor_notes is None:
+            return
+        self._check_changelogs(after, predecessor_notes)
+        if manifest.carries_state:
+            if settings.upgrade_from:
+                self._check_rebuild_applies(manifest)
             self.describe()
             self._inherit_partition_counts(self._pairing(role.other, predecessor_notes))
             self.describe()
             match_tables(self._pairing(role.other, predecessor_notes))
+
+    def _check_changelogs(self, other: str, notes: Notes) -> None:
+        """Reject ``changelog_topic=`` if the other version keeps its state in the same topic."""
+        own = {str(source.changelog_topic_name) for source in self._context.sources()}
+        if shared := sorted(own & known_topics(notes).keys()):
+            raise ConfigError(
+                f"{self._app_id} would write changelog records to {', '.join(shared)}, which "
+                f"{other} also uses, and corrupt the state of both versions. No records were "
+                "processed. Give changelog_topic= another topic in the new version, or remove it; "
+                "tables are carried by their own names. See app/docs/blue-green.md."
+            )
+
+    def _check_rebuild_applies(self, manifest: Manifest) -> None:
+        """Reject additions to ``rebuild=`` after a rollback, when the stored manifest decides."""
+        if added := sorted({*self._checked_rebuild()} - {*manifest.rebuild}):
+            raise ConfigError(
+                f"{self._app_id} has already been active, so it cannot rebuild {', '.join(added)} "
+                "now. The active version is not affected. Restore the previous rebuild= setting, "
+                "or deploy this code with the next version number. See app/docs/blue-green.md."
+            )
 
     def _checked_rebuild(self) -> tuple[str, ...]:
         """Return the setting ``rebuild``, with the owner in place of an internal table."""
@@ -175,22 +200,24 @@ class StandbyPlanner:
         topics = context.partition_counts.keys() - context.repartition_topics - {*shared}
         topics = frozenset(name for name in topics if not name.endswith(LEADER_SUFFIX))
         between = succession.begun.sends & topics
-        internal = between - begun_in(other_notes).sends
+        written_by_other = begun_in(other_notes).sends
+        internal = between - written_by_other
         if role.stage is Stage.FINISHES:
             succession.between, succession.own = between, internal
             return
         timed = frozenset(str(each.name) for each in context.sources() if each.follows_clock)
-        flow = Dataflow(self._processors, frozenset(shared), internal, topics - internal, timed)
+        added, external = topics - internal, topics - between - written_by_other
+        flow = Dataflow(self._processors, frozenset(shared), internal, added, timed, external)
         pairing, deactivation = self._pairing(role.other, other_notes), deactivation_in(notes)
         plan = plan_standby(pairing, flow, deactivation.period)
         published = plan_in(notes)
         if published is not None and (changed := changed_tables(published, plan)):
             raise ConfigError(
                 f"{self._app_id} has been a standby of {role.other} with another choice of carried "
-                f"and computed tables, which affects {', '.join(changed)}. Their state would be "
-                "wrong. The active version is not affected. Restore the previous tables and "
-                "rebuild= setting, or run 'onceflow reset MODULE:APP --execute' for this version "
-                "and start it again. See app/docs/blue-green.md."
+                f"and computed tables, or of their input, which affects {', '.join(changed)}. "
+                "Their state would be wrong. The active version is not affected. Restore the "
+                "previous code and rebuild= setting, or run 'onceflow reset MODULE:APP --execute' "
+                "for this version and start it again. See app/docs/blue-green.md."
             )
         succession.plan = plan
         succession.between, succession.own = between - plan.deferred, internal - plan.deferred

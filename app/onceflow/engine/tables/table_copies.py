@@ -33,9 +33,11 @@ from onceflow.engine.stores.stores import DELETE_RETENTION_MS
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import Partition, is_same_topic
-from onceflow.limits import REPLICA_POLL_S, RESTORE_POLL_RECORDS
+from onceflow.limits import REPLICA_POLL_S, RESTORE_POLL_RECORDS, SWITCH_S_MAX
 from onceflow.observe import catalogue
+from onceflow.observe.events import LogEvent
 from onceflow.observe.health import task_name
+from onceflow.observe.logs import EventLogger
 from onceflow.state.keys import to_changelog_many
 from onceflow.state.restore import KeyLayout, store_rows
 
@@ -47,7 +49,10 @@ if TYPE_CHECKING:
     from onceflow.engine.stores.stores import Stores
     from onceflow.engine.stores.task import OpenTasks, Task
     from onceflow.kafka.changelog import ChangelogReader
+    from onceflow.kafka.queries import Watermarks
     from onceflow.kafka.records import Run
+
+log = EventLogger(__name__)
 
 T = TypeVar("T")
 
@@ -71,7 +76,8 @@ class _Copy:
         is_global: whether other workers need to know its position, because they read the table.
         position: how far committed epochs have copied; None until the source has been checked.
         noted: the position that Kafka has.
-        noted_at: the time and the role number at which this worker recorded that.
+        noted_s: when this worker recorded that.
+        requested: the last role number with which it recorded a position, and when it first did.
         clearing_from: the store key at which clearing continues; None if the table is not cleared.
         is_outdated: whether it has to be replaced by a copy that clears the table.
         runs: the records that were read and are not committed.
@@ -87,7 +93,8 @@ class _Copy:
     is_global: bool
     position: CopyPosition | None = None
     noted: CopyPosition | None = None
-    noted_at: tuple[float, int] = (float("-inf"), -1)
+    noted_s: float = float("-inf")
+    requested: tuple[int, float] = (-1, float("-inf"))
     clearing_from: bytes | None = None
     is_outdated: bool = False
     runs: deque[Run] = field(default_factory=deque["Run"])
@@ -107,18 +114,33 @@ class _Copy:
         return replace(known, offset=offset)
 
     def is_note_due(self, position: CopyPosition, role: Role) -> bool:
-        """Return whether to record a position. A new role number is a command's request for it."""
-        noted, (noted_s, number) = self.noted, self.noted_at
+        """Return whether to record a position.
+
+        A new role number is a command's request for positions. It lasts as long as a cutover can,
+        because the active version still commits while it drains.
+        """
+        noted, (number, requested_s), now_s = self.noted, self.requested, env.monotonic()
         if noted is None or position.complete_ms - noted.complete_ms > self.trusted_ms // 8:
             return True
-        is_awaited = self.is_global or role.stage is Stage.READY or role.number != number
-        is_old = env.monotonic() - noted_s > _NOTE_S
+        is_requested = role.number != number or now_s - requested_s < SWITCH_S_MAX
+        is_awaited = self.is_global or role.stage is Stage.READY or is_requested
+        is_old = now_s - self.noted_s > _NOTE_S
         return position.offset != noted.offset and (is_awaited or is_old)
 
     def may_miss_tombstones(self, position: CopyPosition, end: int) -> bool:
         """Return whether compaction may have removed a deletion between a position and the end."""
         is_old = wall_ms() - position.complete_ms > self.trusted_ms
         return is_old and 0 < position.offset < end and not self.layout.has_sets
+
+    def can_resume(self, position: CopyPosition, topic_id: str, marks: Watermarks) -> bool:
+        """Return whether the source still has every deletion from a position on.
+
+        The changelog of a windowed table may have a retention time, if Faust created it.
+        """
+        is_cut = 0 < position.offset < marks.low and self.layout is KeyLayout.WINDOWED
+        return is_same_topic(position.topic_id, topic_id) and not (
+            is_cut or self.may_miss_tombstones(position, marks.high)
+        )
 
 
 class _Progress(NamedTuple):
@@ -234,13 +256,19 @@ class TableCopies(EndsWithEpoch):
         for copy, position in noted.items():
             retention = configs.get(copy.source.topic, {}).get("delete.retention.ms")
             copy.trusted_ms = int(retention or DELETE_RETENTION_MS) // 2
-            end = marks[copy.source].high
-            if (
-                position is not None
-                and not copy.may_miss_tombstones(position, end)
-                and is_same_topic(position.topic_id, topics[copy.source.topic].topic_id)
-            ):
+            if position is None:
+                continue
+            if copy.can_resume(position, topics[copy.source.topic].topic_id, marks[copy.source]):
                 copy.noted, copy.read_to = position, position.offset
+            else:
+                log.warning(
+                    LogEvent.STORE_REBUILT,
+                    task=task_name(copy.task.id),
+                    table=copy.table,
+                    reason=f"{copy.source.topic} was recreated, or may have lost tombstones that "
+                    "this copy lacks; see its delete.retention.ms and retention.ms",
+                    meaning="the carried table is cleared, and copied again from the beginning",
+                )
         cut = [each for each in copies if each.read_to < marks[each.source].low]
         if lasting := {each.table: each.source.topic for each in cut if each.layout.is_lasting}:
             await self.stores.check_beginnings(lasting)
@@ -367,8 +395,9 @@ class TableCopies(EndsWithEpoch):
                 copy.runs.popleft()
             copy.position, copy.clearing_from = position, clearing_from
             if is_noted:
-                copy.noted = position
-                copy.noted_at = env.monotonic(), self.context.succession.role.number
+                copy.noted, copy.noted_s = position, env.monotonic()
+                if (number := self.context.succession.role.number) != copy.requested[0]:
+                    copy.requested = number, copy.noted_s
         self._sealed = []
         self._has_room.set()
 

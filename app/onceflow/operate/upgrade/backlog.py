@@ -66,6 +66,8 @@ class Work(Enum):
     """The standby records its first position in a changelog, which may be empty."""
     COPY = auto()
     """The standby copies the changelog of a carried table."""
+    UNASSIGNED_COPY = auto()
+    """The same for a table that no task of the standby has. It has to be empty or unchanged."""
 
 
 _CAUSES: Final = {
@@ -75,6 +77,10 @@ _CAUSES: Final = {
     Work.DRAIN: "{subject} has not drained its internal topics",
     Work.BEGIN_COPY: "{standby} has not yet recorded a copy position for table {subject}",
     Work.COPY: "{standby} has not yet copied the whole changelog of table {subject}",
+    Work.UNASSIGNED_COPY: (
+        "no worker of {standby} can copy table {subject}, because none of its input topics has the "
+        "partition count of that table (remove the table from {standby}, or keep such an input)"
+    ),
 }
 
 
@@ -119,14 +125,22 @@ class BacklogReader:
         plan = standby.plan
         if plan is None or not plan.carried:
             return []
-        topics = await self._admin.topics(each.source_changelog for each in plan.carried.values())
+        inputs = standby.topics
+        sources = {each.source_changelog for each in plan.carried.values()}
+        topics = await self._admin.topics(sources | inputs)
+        task_counts = {each.partition_count for name, each in topics.items() if name in inputs}
         found: list[Backlog] = []
         for name, table in sorted(plan.carried.items()):
             topic = topics.get(table.source_changelog)
             for number in range(0 if topic is None else topic.partition_count):
                 source = Partition(table.source_changelog, number)
                 at = copy_position_in(standby.notes, source, plan.period)
-                if at is not None and is_same_topic(at.topic_id, topics[source.topic].topic_id):
+                if at and not is_same_topic(at.topic_id, topics[source.topic].topic_id):
+                    at = None
+                if task_counts and table.definition.partitions not in task_counts:
+                    start = 0 if at is None else at.offset
+                    found.append(Backlog(Work.UNASSIGNED_COPY, name, source, start, start))
+                elif at is not None:
                     found.append(Backlog(Work.COPY, name, source, at.offset, at.offset))
                 else:
                     found.append(Backlog(Work.BEGIN_COPY, name, source, 0, 1))

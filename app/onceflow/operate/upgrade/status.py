@@ -121,6 +121,14 @@ def definition_risks(found: Progress) -> Iterator[str]:
     active, standby = found.active.name, found.standby.name
     if not found.is_rollback:  # The old version has always lacked the new version's tables.
         yield from _possible_renames(found)
+    if unfed := (found.standby.plan or StandbyPlan()).unfed:
+        yield (
+            f"Code of {standby} can reach {', '.join(sorted(unfed))} only through an object or "
+            "another package, so shadow mode treats it as external input and discards records that "
+            "are sent there. The tables that are computed from it would lack them. If the code "
+            "sends there, use the topic directly in the sending agent, and run 'onceflow reset' "
+            f"for {standby}."
+        )
     if found.cut_sessions:
         yield (
             f"The session windows of {', '.join(found.cut_sessions)} close earlier in {standby} "
@@ -281,7 +289,8 @@ async def status_of(versions: Versions) -> Status:
     active, standby = found.active, found.standby
     backlog = await reader.with_records(await reader.ranges(active, standby))
     plan, reports = standby.plan or StandbyPlan(), {each.name: each for each in risks.tables}
-    copies = [each for each in backlog if each.work in {Work.COPY, Work.BEGIN_COPY}]
+    copying = {Work.COPY, Work.BEGIN_COPY, Work.UNASSIGNED_COPY}
+    copies = [each for each in backlog if each.work in copying]
     tables = [
         TableStatus(
             name,

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
+from msgspec.structs import replace
 
 import onceflow
 from onceflow.decisions.standby import Dataflow, Pairing, changed_tables, plan_standby
@@ -76,7 +79,7 @@ def plan(standby, active, rebuild=(), *, is_rollback=False, carries_state=True, 
     read = {topic for each in processors for topic in each.reads}
     added = frozenset(read - SHARED - standby.repartition_topics)
     timed = frozenset(each.name for each in standby.sources() if each.follows_clock)
-    return plan_standby(pairing, Dataflow(processors, SHARED, frozenset(), added, timed), 0)
+    return plan_standby(pairing, Dataflow(processors, SHARED, frozenset(), added, timed, added), 0)
 
 
 def running(runtime, found):
@@ -156,3 +159,35 @@ def test_a_standby_cannot_begin_to_compute_a_table_whose_input_it_has_skipped():
     assert changed_tables(published, plan(shop(2), shop(1))) == []
     assert changed_tables(published, plan(shop(2), shop(1), ("hourly",))) == ["hourly"]
     assert changed_tables(published, plan(shop(2, name="other"), shop(1))) == ["other"]
+
+
+def test_a_computed_table_cannot_begin_to_use_input_that_was_skipped():
+    found = plan(shop(2), shop(1), ("hourly",))
+    assert changed_tables(found, found) == []
+    assert changed_tables(replace(found, skipped=SHARED), found) == ["hourly"]
+
+
+def test_a_table_whose_name_a_rename_has_taken_is_not_copied_as_well():
+    found = plan(shop(2), shop(1), names={"matched": "fees"}, is_rollback=True)
+    assert found.tables["fees"].treatment is Treatment.NEW
+    with pytest.raises(ConfigError, match="state of fees to more than one table"):
+        plan(shop(2), shop(1), names={"matched": "fees", "balance": "fees"})
+
+
+def test_a_topic_between_running_agents_is_reported_if_the_send_is_indirect():
+    new = shop(2)
+    stages = SimpleNamespace(checked=new.app.topic("checked", key_type=str))
+    totals = new.app.Table("totals", default=int)
+
+    @new.app.agent(new.app.topic("orders", key_type=str), name="check")
+    async def check(stream):
+        async for key in stream:
+            await stages.checked.send(key=key)
+
+    @new.app.agent(stages.checked, name="total")
+    async def total(stream):
+        async for key in stream:
+            totals[key] += 1
+
+    assert plan(new, shop(1)).unfed == {"checked"}
+    assert plan(shop(2, has_refunds=True), shop(1)).unfed == set()
