@@ -125,10 +125,10 @@ def rescale(
     """
     from onceflow.decisions.rescale import Stage
     from onceflow.engine.runtime.runtime import runtime_of
+    from onceflow.operate.lineage import copy_obstacles
     from onceflow.operate.rescale import plan_rescale, refuse_rescale
     from onceflow.operate.rescale_doing import do_rescale, look_at
     from onceflow.operate.reset_doing import end_earlier_reset
-    from onceflow.operate.upgrade.lineage import copy_obstacles
 
     wish = growing.wish(topic)
     reach = Reach(endpoints=growing.endpoints, timeout_s=growing.timeout_s)

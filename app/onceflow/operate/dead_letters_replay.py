@@ -41,7 +41,7 @@ from onceflow.kafka.producer import Outgoing, ToolWriter
 from onceflow.limits import REPLAY_BYTES_MAX, REPLAY_LETTERS_MAX
 from onceflow.operate.dead_letters import Letter, LetterBox, LetterId, Replayed, source_of
 from onceflow.operate.lag import read_positions
-from onceflow.operate.upgrade.lineage import Family
+from onceflow.operate.lineage import Family
 
 REPLAY_HEADER = "onceflow-replay-of"
 """Header of a record that was sent back. It names the letter: ``topic/partition/offset``."""

@@ -27,7 +27,7 @@ from onceflow.ids import Partition
 from onceflow.kafka.admin import describe_group
 from onceflow.kafka.changelog import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig, Isolation
-from onceflow.operate.upgrade.lineage import copy_obstacles
+from onceflow.operate.lineage import copy_obstacles
 from onceflow.state.restore import KeyLayout
 from onceflow.state.set_rows import ADD, DISCARD, fold_operations, operation_key, split_row
 

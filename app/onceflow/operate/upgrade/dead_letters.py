@@ -31,8 +31,8 @@ from onceflow.ids import Partition
 from onceflow.kafka.offsets import Stability
 from onceflow.limits import OFFSETS_S_MAX
 from onceflow.operate.dead_letters import LetterId, Replayed, letter_box_of
+from onceflow.operate.lineage import Family, copy_obstacles, family_of
 from onceflow.operate.reset import PresentState, ResetPlan, Tables
-from onceflow.operate.upgrade.lineage import Family, copy_obstacles, family_of
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import Runtime

@@ -46,12 +46,11 @@ from onceflow.kafka.admin import delete_group
 from onceflow.kafka.offsets import Stability
 from onceflow.kafka.producer import Outgoing, fence
 from onceflow.limits import FENCE_S_MAX, OFFSETS_S_MAX
-from onceflow.operate.dead_letters import letter_box_of, notes_topic
-from onceflow.operate.dead_letters_routing import Routing
+from onceflow.operate.dead_letters import Routing, letter_box_of, notes_topic
+from onceflow.operate.lineage import Family, family_of
 from onceflow.operate.progress import counted
 from onceflow.operate.reset import PresentState, owners_to_fence
 from onceflow.operate.upgrade.dead_letters import failures_of
-from onceflow.operate.upgrade.lineage import Family, family_of
 from onceflow.operate.upgrade.sink_bookkeeping import check_sinks, delete_bookkeeping, sinks_of
 from onceflow.operate.upgrade.versions import read_notes
 from onceflow.sinks.outbox import OutboxSink
