@@ -131,7 +131,7 @@ class Environment:
         """Mark a named point in the code. The simulation counts it, and may inject a fault here."""
 
     def limit(self, name: str, default: int) -> int:
-        """Return a limit that the simulation may lower by name.
+        """Return a limit or an interval that the simulation may replace by name.
 
         With a low limit on the work of one epoch, small inputs reach the code that carries work
         over to the next epoch.

@@ -44,11 +44,11 @@ SCRIPTS = (
     (Action.CUTOVER, Action.STOP_OLD, Action.ROLLBACK),
     (Action.CUTOVER, Action.ROLLBACK, Action.CUTOVER),
 )
-FAULT_KINDS = (*[FaultKind.KILL] * 14, *[FaultKind.STOP] * 2, FaultKind.PAUSE, *FaultKind)
+FAULT_KINDS = (*[FaultKind.KILL] * 24, *[FaultKind.STOP, FaultKind.PAUSE] * 3, *FaultKind)
 FAULTS_MAX = 3
 """More could make a worker take a good record for a poison pill, which a rebuild cannot repeat."""
 
-SHORT_S, LONG_S = (0.02, 0.02, 0.2, 0.2, 1.0), (4.0, 8.0, 12.0)
+SHORT_S, LONG_S = (0.02, 0.02, 0.2, 0.2, 1.0), (3.0, 3.0, 4.0, 12.0)
 LONG_KINDS = (FaultKind.UNKNOWN_COMMIT, FaultKind.UNKNOWN_ABORT, FaultKind.LONG_BROKER_OUTAGE)
 DELAYS_S = (0.0, 0.0, 0.02, 0.05, 0.1, 0.2, 0.5)
 
@@ -74,7 +74,7 @@ def with_upgrades(rng: Random, plan: Plan) -> Plan:
         queries=(),
         state_edit=None,
         is_bounded=False,
-        limits=(*plan.limits, *[("copied_records", rng.choice((1, 3)))] * (rng.random() < 0.4)),
+        limits=(*plan.limits, *_draw_limits(rng).items()),
     )
     plan = replace(plan, settings=plan.settings | _thrifty_settings(rng, plan))
     versions = [Version(number) for number in range(1, rng.choice((3, 3, 3, 3, 4)))]
@@ -90,11 +90,17 @@ def with_upgrades(rng: Random, plan: Plan) -> Plan:
     return plan
 
 
+def _draw_limits(rng: Random) -> dict[str, int]:
+    limits = {"copied_records": rng.choice((1, 3))} if rng.random() < 0.4 else {}
+    if rng.random() < 0.85:  # The real intervals cost twice the CPU time.
+        limits |= {"role_look_ms": 300, "cutover_poll_ms": rng.choice((100, 200))}
+    return limits
+
+
 def _thrifty_settings(rng: Random, plan: Plan) -> dict[str, int]:
-    """Return settings with few commits and short waits, which take most of a run's CPU time."""
+    """Return settings with few commits, which take most of a run's CPU time."""
     interval_ms = rng.choice((20, 100, 100, 100, 200))
-    intervals = {name: interval_ms for name in plan.settings if name.startswith("commit_interval")}
-    return intervals | {"session_timeout_ms": 6_000}
+    return {name: interval_ms for name in plan.settings if name.startswith("commit_interval")}
 
 
 def _draw_workers(rng: Random, plan: Plan) -> int:
@@ -237,7 +243,7 @@ def _with_faults(rng: Random, plan: Plan) -> Plan:
             operation,
             faults=faults,
             kills=tuple(rng.randrange(writes) for _ in range(is_killed * rng.choice((1, 1, 2)))),
-            is_abandoned=is_killed and rng.random() < 0.04,
+            is_abandoned=is_killed and rng.random() < 0.03,
         )
 
     versions = (replace(e, operations=tuple(map(with_faults, e.operations))) for e in plan.versions)

@@ -34,6 +34,8 @@ RECOVERY_S = 20
 WAIT_S = 60
 """The option ``--wait`` of a cutover."""
 REPEAT_S = 1.0
+SESSION_S = 2.0
+"""Sessions expire early, because a wait with polling workers costs most of a run's CPU time."""
 
 Command = Callable[[Runtime], Awaitable[Any]]
 
@@ -68,7 +70,9 @@ class Upgrader:
         self._writes_left: int | None = None
         self._input_until_s = 0.0
         self._progress = simulation.scheduler.event()
-        simulation.kafka.network.on_request.append(self._kill_command)
+        if self._plan.operations:
+            simulation.kafka.network.on_request.append(self._kill_command)
+            simulation.kafka.network.session_s_max = SESSION_S
 
     def start_workers(self, version: Version) -> None:
         """Start the workers of a version, on the machines that it had before."""

@@ -44,7 +44,7 @@ T = TypeVar("T")
 LOOK_S: Final = 1.0
 """How often a worker looks whether another version is to take over."""
 
-_LOOK_OFTEN_S: Final = 0.1
+_LOOK_OFTEN_MS: Final = 100
 """The same while roles change."""
 
 _OFTEN_FOR_S: Final = 60.0
@@ -180,7 +180,8 @@ class SuccessionWatch:
         """
         while not self._parts.inbox.stopped.is_set():
             is_often = env.monotonic() - self._changed_s < _OFTEN_FOR_S
-            await asyncio.sleep(_LOOK_OFTEN_S if is_often else LOOK_S)
+            often_s = env.limit("role_look_ms", _LOOK_OFTEN_MS) / 1000
+            await asyncio.sleep(often_s if is_often else LOOK_S)
             if not self._parts.positions.is_kept:
                 continue  # its topics are not known yet, or it may not write there
             try:

@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 
 Say: TypeAlias = Callable[[str], None]
 
-_PAUSED_POLL_S: Final = 0.03
+_PAUSED_POLL_MS: Final = 30
 """How often the versions are read while the output is paused."""
 
 _POLL_S: Final = 0.2
@@ -392,7 +392,7 @@ class Cutover:
                     "lost or duplicated. Look for the event cutover_cancelled in the logs of "
                     "those workers, and try again."
                 )
-            await asyncio.sleep(_PAUSED_POLL_S)
+            await asyncio.sleep(env.limit("cutover_poll_ms", _PAUSED_POLL_MS) / 1000)
 
     async def _handover_notes(self, found: Progress) -> dict[str, list[Note]]:
         """Return the notes of the final step, above all where the copy in reverse begins."""

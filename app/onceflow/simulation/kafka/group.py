@@ -131,7 +131,7 @@ class Group(ABC, Generic[M]):
         """Expire a session, or look again when it could expire. A restart renews all sessions."""
         if self.members.get(member.member_id) is not member:
             return
-        left_s = member.subscription.session_timeout_s
+        left_s = min(member.subscription.session_timeout_s, self._network.session_s_max)
         started_s = self._network.broker_started_s
         if started_s is not None and not member.is_waiting:
             left_s -= self._scheduler.now - max(member.heartbeat_s, started_s)

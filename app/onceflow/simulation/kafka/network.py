@@ -52,6 +52,7 @@ class Network:
         lateness_s: delays to draw from for ``Fate.REQUEST_LATE``.
         loss: probability that a request or its response is lost.
         broker_started_s: when the broker last started; None while it is stopped.
+        session_s_max: the broker expires a session after so long, even if its timeout is longer.
         on_request: called with the sender and the name of each request that is under way.
     """
 
@@ -63,6 +64,7 @@ class Network:
         self.scheduler = scheduler
         self.random = scheduler.random("kafka.network")
         self.connections: dict[Connection, None] = {}
+        self.session_s_max = float("inf")
         self.on_request: list[Callable[[Process, str], None]] = []
         self._isolated: list[Process] = []
         self._fates: dict[tuple[Process, str], list[Fate]] = {}
