@@ -62,9 +62,7 @@ NOUNS: dict[str, _Noun] = {
     "rescale": _Noun(
         "onceflow.cli.rescale", "Increase the partition count and redistribute state."
     ),
-    "upgrade": _Noun(
-        "onceflow.cli.upgrade", "Blue/green upgrade with state: status, cutover, rollback, finish."
-    ),
+    "upgrade": _Noun("onceflow.cli.upgrade", "Replace a running application with a new version."),
     "succession": _Noun(
         "onceflow.cli.succession", "Blue/green upgrade: show status, cut over or roll back."
     ),

@@ -21,9 +21,13 @@ if TYPE_CHECKING:
     from onceflow.operate.upgrade.status import Progress, Status, TableStatus
 
 app = typer.Typer(
+    help="Replace a running application with a new version.\n\nA blue/green upgrade carries the "
+    "state over, and switches the output at exact input offsets. See app/docs/blue-green.md.",
     no_args_is_help=True,
     rich_markup_mode=None,
-    help="Blue/green upgrade that carries state: status, cutover, rollback and finish.",
+    epilog="Exit codes: 0 ok, 1 a cutover timed out or was cancelled, 2 usage or configuration "
+    "error, or no upgrade is in progress, 3 Kafka is not reachable, 4 refused because results "
+    "could be wrong, or fenced by another command.",
 )
 
 _START_S_MAX = 30.0
@@ -75,7 +79,7 @@ class CutoverFlags:
 def status(
     app_path: AppPath, *, broker: BrokerOption = None, output: OutputOption = "table"
 ) -> None:
-    """Show the roles, the state of each table, and what blocks the cutover.
+    """Show the roles, the tables and what blocks the cutover.
 
     Run it with the code of the new version. After the first cutover attempt,
     the code of either version works. Rebuilt tables are read from their
