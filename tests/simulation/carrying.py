@@ -126,22 +126,56 @@ def table_without_its_input(upgrade):
     return str(_pause_s(upgrade))
 
 
-def retention_of_a_new_input(upgrade):
+def _with_receipts(app):
+    balances(app)
+    receipts = _topic(app, "receipts")
+
+    @app.agent(_topic(app, "deposits"), name="confirm")
+    async def confirm(stream):
+        async for cents in stream:
+            await receipts.send(value=cents)
+
+
+def new_input_from_the_latest_offset(upgrade):
+    upgrade.send(("ann", 1), topic="deposits")
+    upgrade.start(1, balances)
+    upgrade.start(2, _with_receipts, {**_CARRY, "consumer_auto_offset_reset": "latest"})
+    upgrade.send(("ann", 2), topic="deposits")
+    upgrade.switch()
+    upgrade.simulation.sleep(2)
+    return str(_values(upgrade, "receipts"))
+
+
+def timer_that_asks(upgrade):
+    replies = []
+
     def declare(app):
-        balances(app)
-        receipts = _topic(app, "receipts")
+        @app.agent(_topic(app, "payments"), name="echo")
+        async def echo(stream):
+            async for value in stream:
+                yield value
 
-        @app.agent(_topic(app, "deposits"), name="confirm")
-        async def confirm(stream):
-            async for cents in stream:
-                await receipts.send(value=cents)
+        @app.timer(1)
+        async def ask():
+            replies.append(await echo.ask(value=app.conf.id))
 
+    upgrade.start(1, declare)
+    upgrade.start(2, declare, _CARRY)
+    asking = []
+    for command in (cut_over, roll_back):
+        upgrade.switch(command=command)
+        upgrade.simulation.sleep(4)
+        asking.append(replies[-1])
+    return str(asking)
+
+
+def retention_of_a_new_input(upgrade):
     upgrade.send(*[("ann", cents) for cents in range(4)], topic="deposits")
     upgrade.start(1, balances)
-    upgrade.start(2, declare, _CARRY)
+    upgrade.start(2, _with_receipts, _CARRY)
     _stop(upgrade, 2)
     upgrade.kafka.delete_records(Partition("deposits", 0), 1)
-    upgrade.start(2, declare, _CARRY)
+    upgrade.start(2, _with_receipts, _CARRY)
     upgrade.kafka.delete_records(Partition("deposits", 0), 2)
     upgrade.simulation.sleep(2)
     upgrade.switch()

@@ -13,6 +13,8 @@ EXPECTED = {
     "rebuild_after_a_rollback": r"ConfigError.*cannot rebuild balance now.*",
     "unused_table": "switched",
     "table_without_its_input": r".*no worker of shop-v2 can copy table rates, because.*",
+    "new_input_from_the_latest_offset": r"\[2\]",
+    "timer_that_asks": r"\['shop-v2', 'shop'\]",
     "retention_of_a_new_input": r"\[2, 3\]",
     "retention_of_a_windowed_changelog": r"\[1, 5\] \['sums'\]",
     "bounded_standby": r"\[3\]",

@@ -172,6 +172,8 @@ class TakeoverOptions(Struct, frozen=True):
     but their end was no crash that a record could have caused.
 
     ``skipped`` are topics whose records another version processes, so they may have been deleted.
+
+    ``from_end`` are topics whose new partitions begin at the end, whatever ``reset_policy`` is.
     """
 
     own: Incarnation
@@ -181,6 +183,7 @@ class TakeoverOptions(Struct, frozen=True):
     dead: frozenset[Incarnation] = frozenset()
     former: frozenset[Incarnation] = frozenset()
     skipped: frozenset[str] = frozenset()
+    from_end: frozenset[str] = frozenset()
 
 
 class _CannotTakeOver(Exception):  # noqa: N818 - never leaves this module
@@ -281,8 +284,8 @@ def _start(
     """Return where a partition begins."""
     offset, marker = committed.offset, committed.marker
     if offset is None:
-        is_whole = (
-            options.reset_policy is ResetPolicy.EARLIEST or partition.topic in options.followed
+        is_whole = partition.topic in options.followed or (
+            options.reset_policy is ResetPolicy.EARLIEST and partition.topic not in options.from_end
         )
         begin = bound.log_start_offset if is_whole else bound.log_end_offset
         return Start(begin, is_new=True, is_first=True)

@@ -39,6 +39,7 @@ from onceflow.engine.records.event import (
 )
 from onceflow.engine.records.sender import Sender
 from onceflow.engine.records.undo_scope import with_savepoints
+from onceflow.engine.runtime.background import hold_request
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.environment import random_uuid
 from onceflow.errors import ConfigError, OutsideRecord, ProcessingError, SerializationError
@@ -597,6 +598,8 @@ class Agent(faust.Agent):
         headers: Any,
     ) -> None:
         """Send a request; if that fails, the promise of its reply fails as well."""
+        if current_record() is None:
+            await hold_request()
         value, headers = self._create_req(
             key, value, promise.reply_to, promise.correlation_id, headers
         )

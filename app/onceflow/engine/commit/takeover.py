@@ -60,6 +60,8 @@ class TakeoverDriver:
     def _options(self) -> td.TakeoverOptions:
         succession = self.context.succession
         is_standby = succession.heard.stage in SILENT
+        # A standby rebuilds from the earliest offsets, but deferred records will have output.
+        is_latest = self.context.app.conf.consumer_auto_offset_reset == "latest"
         return td.TakeoverOptions(
             own=self.context.incarnation,
             reset_policy=self.context.reset_policy,
@@ -68,6 +70,7 @@ class TakeoverDriver:
             dead=self.tasks.lives.dead(),
             former=self.context.former_incarnations,
             skipped=succession.plan.passed_over if is_standby else frozenset(),
+            from_end=succession.plan.deferred if is_standby and is_latest else frozenset(),
         )
 
     async def run(self) -> None:

@@ -10,7 +10,8 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import contextmanager
-from functools import partial
+from contextvars import ContextVar
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from onceflow.decisions.succession import Stage
@@ -21,6 +22,18 @@ if TYPE_CHECKING:
 
 _FRAMEWORKS: Final = ("faust.", "mode.", "onceflow.engine.")
 """The modules whose services a worker consists of."""
+
+_until_active: ContextVar[Callable[[], Awaitable[None]] | None] = ContextVar("active", default=None)
+"""Set in tasks, timers and crontabs that also run while their version is not active."""
+
+
+async def hold_request() -> None:
+    """In a task, timer or crontab, wait until this version is active.
+
+    Otherwise its request to an agent would be discarded, and it would wait for the reply forever.
+    """
+    if (wait := _until_active.get()) is not None:
+        await wait()
 
 
 class BackgroundTasks:
@@ -49,9 +62,19 @@ class BackgroundTasks:
         """Let ``on_leader=True`` apply only while this version is active; call it at the start."""
         self._app.is_leader = lambda: self._is_active and type(self._app).is_leader(self._app)
         self._tasks[:] = [
-            partial(self._run_while_active, task) if _is_on_leader(task) else task
+            partial(self._run_while_active, task) if _is_on_leader(task) else self._holding(task)
             for task in self._tasks
         ]
+
+    def _holding(self, task: Callable[[], Awaitable[Any]]) -> Callable[[], Awaitable[Any]]:
+        """Return a task in which `hold_request` waits."""
+
+        @wraps(task)
+        async def run() -> Any:
+            _until_active.set(partial(self._until, lambda: self._is_active))
+            return await task()
+
+        return run
 
     def apply_role(self) -> None:
         """Start or cancel the leader's tasks, as the role of the application requires."""
