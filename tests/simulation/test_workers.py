@@ -1,14 +1,16 @@
 """A short sweep of the worker simulation, and the tools around it. `make sim` runs a long one."""
 
+from itertools import count, islice
+
 import msgspec
 import pytest
 
 from simulation.workers import coverage, mutations
 from simulation.workers.shrink import Shrinker
-from simulation.workers.sweep import Outcome, run_requests, run_seeds
+from simulation.workers.sweep import Outcome, run_requests, run_seeds, upgrade_seeds
 
 SEEDS = range(40)
-REPEATED = range(0, 40, 5)
+REPEATED = (*range(0, 40, 5), next(upgrade_seeds(0)))
 
 
 @pytest.fixture(scope="module")
@@ -57,9 +59,10 @@ def test_a_failure_shrinks_to_a_small_plan_that_still_fails():
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-def test_a_longer_sweep_passes_and_reaches_every_rare_path():
-    reached, failed = coverage.Coverage(), []
-    for outcome in run_seeds(range(1000, 1000 + coverage.SEEDS_FOR_PATHS)):
+@pytest.mark.parametrize("candidates", [count, upgrade_seeds])
+def test_a_longer_sweep_passes_and_reaches_every_rare_path(candidates):
+    reached, failed = coverage.Coverage(has_only_upgrades=candidates is upgrade_seeds), []
+    for outcome in run_seeds(islice(candidates(1000), coverage.SEEDS_FOR_PATHS)):
         reached.add(outcome)
         failed += [outcome.seed] * bool(outcome.problems)
     assert (failed, reached.gaps()) == ([], [])

@@ -19,9 +19,9 @@ from pathlib import Path
 import msgspec
 
 from simulation.workers import coverage
-from simulation.workers.plan import describe, draw_plan, upgrade_seeds
+from simulation.workers.plan import describe, draw_plan
 from simulation.workers.shrink import SHRINK_S, Shrinker
-from simulation.workers.sweep import Outcome, run_requests, run_seeds
+from simulation.workers.sweep import Outcome, run_requests, run_seeds, upgrade_seeds
 
 RESULTS = Path(".cache/sim-workers.jsonl")
 PROGRESS_S = 30.0

@@ -27,7 +27,10 @@ from onceflow.simulation.kafka import Fate
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import Database, TwoPhaseSink
 from onceflow.simulation.worker import Worker, WorkerUnavailable
-from simulation.workers.directed_upgrades import rollback_after_tombstones_expired
+from simulation.workers.directed_upgrades import (
+    rollback_after_tombstones_expired,
+    worker_learns_of_cutover_late,
+)
 from simulation.workers.model import APP_ID
 from simulation.workers.oracle import compare
 from simulation.workers.protocol import ProtocolChecker, check_open_tasks
@@ -541,6 +544,6 @@ SCENARIOS = {
         *(partition_lost, kill_with_unfinished_rows, prepare_response_lost, sink_loses_rows),
         *(scan_finds_orphan, scan_during_commit, scan_during_claim),
         *(outage_at_each_step, stop_during_outage, new_topic_during_outage),
-        rollback_after_tombstones_expired,
+        *(rollback_after_tombstones_expired, worker_learns_of_cutover_late),
     )
 }

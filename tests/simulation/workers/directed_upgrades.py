@@ -9,10 +9,11 @@ from typing import Any
 import onceflow
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over, roll_back
+from onceflow.simulation.kafka import CommittedTransaction, Fate
 from onceflow.simulation.simulation import Simulation
 from simulation.workers.model import APP_ID
 from simulation.workers.oracle import compare
-from simulation.workers.versions import app_id
+from simulation.workers.versions import app_id, internal_topics
 
 PATIENCE_S = 100
 TOMBSTONES_S = 10
@@ -69,4 +70,50 @@ def rollback_after_tombstones_expired(simulation: Simulation) -> None:
     process(1, kept=0, deleted=0, changed=0)
     found = [(each.key, *json.loads(each.value)) for each in kafka.records("out")[-3:]]
     for problem in compare("value", found, [(b"kept", 1), (b"deleted", None), (b"changed", 4)]):
+        simulation.report(*problem)
+
+
+def _repartitioning_app(version: int) -> Any:
+    flags = {"upgrade_from": APP_ID} if version > 1 else {}
+    app = onceflow.App(APP_ID, version=version, topic_partitions=2, **flags)
+    out = app.topic("out")
+
+    @app.agent(app.topic("a"))
+    async def forward(stream):
+        async for number in stream.group_by(str, name="number"):
+            await out.send(value=number)
+
+    return app
+
+
+def worker_learns_of_cutover_late(simulation: Simulation) -> None:
+    """A worker that is still ready gets repartitioned records from one that is already active."""
+    kafka, numbers = simulation.kafka, range(8)
+    for topic in ("a", "out"):
+        kafka.create_topic(topic, 2)
+    simulation.add_worker(partial(_repartitioning_app, 1)).start()
+    simulation.wait_until(lambda: kafka.committed(APP_ID), PATIENCE_S)
+    workers = [simulation.add_worker(partial(_repartitioning_app, 2)) for _ in range(2)]
+    for worker in workers:
+        worker.start()
+    simulation.sleep(2)
+    disturb_looks = partial(kafka.network.disturb_all, workers[0].process, "ListOffsets")
+
+    def on_commit(transaction: CommittedTransaction) -> None:
+        if any(b'"marker":"rests"' in (each.value or b"") for each in transaction.records):
+            disturb_looks(Fate.REQUEST_LOST)
+
+    async def switch() -> None:
+        options = CutoverOptions(wait_s=PATIENCE_S)
+        await cut_over(runtime_of(_repartitioning_app(2)), options, lambda _: None)
+
+    kafka.on_commit.append(on_commit)
+    simulation.run_command(switch)
+    for number in numbers:
+        kafka.append("a", None, b"%d" % number, partition=number // 4)
+    simulation.sleep(2)
+    disturb_looks(None)
+    topics = ["a", *internal_topics(kafka, 2)]
+    simulation.wait_until(lambda: not kafka.lag(app_id(2), topics), PATIENCE_S)
+    for problem in compare("send", [int(each.value) for each in kafka.records("out")], numbers):
         simulation.report(*problem)

@@ -407,6 +407,12 @@ class Plan:
             topics.add("right")
         return sorted(topics)
 
+    @property
+    def has_app_group_by(self) -> bool:
+        sources = {agent.source for agent in self.agents}
+        has_join = not sources.isdisjoint(JOIN_SOURCES)
+        return Source.REPARTITIONED in sources or (has_join and self.stream_join.is_repartitioned)
+
     def topics_of(self, agent: Agent) -> tuple[str, ...]:
         """Return the input topics from which an agent's records come."""
         if agent.source in JOIN_SOURCES:

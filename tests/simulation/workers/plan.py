@@ -6,8 +6,6 @@ from few features repeats and combines them more often than one that is drawn fr
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Iterator
 from dataclasses import replace
 from random import Random
 
@@ -41,16 +39,14 @@ from simulation.workers.model import (
 )
 from simulation.workers.program import describe
 from simulation.workers.simplify import simplifications
+from simulation.workers.sweep import upgrade_seeds
 from simulation.workers.themes import THEMES
 from simulation.workers.upgrade_plan import is_small, with_upgrades
 
-__all__ = ["Plan", "describe", "draw_plan", "simplifications", "upgrade_seeds"]
+__all__ = ["Plan", "describe", "draw_plan", "simplifications"]
 
 THEME_EVERY = 4
 """One seed in so many takes its program from a theme."""
-
-UPGRADE_EVERY = 10
-"""One seed in so many upgrades its program."""
 
 HISTORICAL_AGE_S = 5_000
 """The age of historical input. It leaves room for a sentinel record that is not in the future."""
@@ -94,11 +90,6 @@ def draw_plan(seed: int) -> Plan:
         plans = iter(lambda: _draw_free_plan(rng, seed), None)
         return with_upgrades(rng, next(filter(is_small, plans)))
     return _draw_free_plan(rng, seed)
-
-
-def upgrade_seeds(first: int) -> Iterator[int]:
-    """Return the endless sequence of the seeds from ``first`` on whose plans have upgrades."""
-    return itertools.count(first + (UPGRADE_EVERY - 2 - first) % UPGRADE_EVERY, UPGRADE_EVERY)
 
 
 def _draw_free_plan(rng: Random, seed: int) -> Plan:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
+from itertools import count
 
 from onceflow.simulation.runner import Crash, run_in_subprocesses
 
 TARGET = "simulation.workers.run:run_request"
+
+UPGRADE_EVERY = 10
+"""One seed in so many upgrades its program."""
 
 
 @dataclass(frozen=True)
@@ -26,6 +30,11 @@ class Outcome:
     @property
     def kinds(self) -> set[str]:
         return {kind for kind, _ in self.problems}
+
+
+def upgrade_seeds(first: int) -> Iterator[int]:
+    """Return the endless sequence of the seeds from ``first`` on whose plans have upgrades."""
+    return count(first + (UPGRADE_EVERY - 2 - first) % UPGRADE_EVERY, UPGRADE_EVERY)
 
 
 def run_requests(requests: Iterable[dict], target=TARGET, **options) -> Generator[Outcome]:

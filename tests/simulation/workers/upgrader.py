@@ -213,7 +213,9 @@ class Upgrader:
         self._wait_for("workers to stop", lambda: not any(each.process for each in workers))
 
     def _restart_without_flags(self) -> None:
-        self._program.without_flags.add(self._new.number)
+        # The command line would start its process again, to import the program with other names.
+        if not (self._new.rebuilds_all and self._plan.has_app_group_by):
+            self._program.without_flags.add(self._new.number)
         workers = self.workers[self._new.number]
         starts = [worker.starts for worker in workers]
         for worker in workers:
@@ -284,7 +286,9 @@ class Upgrader:
 
     async def _run_command(self, command: Command) -> None:
         self._command = self._simulation.scheduler.current
-        await command(runtime_of(self._program.make_app(None, self._new.number)))
+        runtime = runtime_of(self._program.make_app(None, self._new.number))
+        runtime.has_predecessor = True  # The command line finds this out with `adopt_names`.
+        await command(runtime)
 
     def _kill_command(self, process: Process, request: str) -> None:
         if process is self._command and request in WRITES and self._writes_left is not None:

@@ -156,6 +156,8 @@ class Succession:
         gives_back: whether agents have to give back the input that waits for them, because the
             other version takes over. It may be a lot, and nobody speaks until it is processed.
         reported: the number of the role and the ``is_done`` of this worker's last report.
+        ready_limits: the end offsets of its internal topics before the role was last seen to be
+            READY. Later records may come from a worker that is already active, and need output.
         limits: per partition the offset up to which agents may read in shadow mode. Partitions
             that the other version does not read have none.
         closed: what the other version has closed, by table; None before it has said so.
@@ -186,6 +188,7 @@ class Succession:
         self.reported: tuple[int, bool] = (0, False)
         self.begun = Begun()
         self.limits: Mapping[Partition, int] = {}
+        self.ready_limits: Mapping[Partition, int] = {}
         self.closed: Mapping[str, Closed] | None = None
         self.names: Mapping[str, str] = {}
         self.between = self.own = frozenset[str]()
@@ -272,13 +275,18 @@ class Succession:
         """Return how many records of a run may be processed now."""
         if self.heard is not self.role or not self.is_sure or not self.is_fetched(run.topic):
             return 0
-        limit = self.limits.get(run.partition) if self.role.stage is Stage.FOLLOWS else None
+        limit = self._limit(run.partition)
         return len(run) if limit is None else bisect_left(run.offsets, limit)
 
     def may_go_on(self, partition: Partition, position: int) -> bool:
         """Return whether a record at this position may be processed now."""
-        limit = self.limits.get(partition) if self.role.stage is Stage.FOLLOWS else None
+        limit = self._limit(partition)
         return self.is_fetched(partition.topic) and (limit is None or position < limit)
+
+    def _limit(self, partition: Partition) -> int | None:
+        if self.role.stage is Stage.READY:
+            return self.ready_limits.get(partition, 0)
+        return self.limits.get(partition) if self.role.stage is Stage.FOLLOWS else None
 
     def is_own(self, topic: str) -> bool:
         """Return whether a topic has only records of this application, by what is known now."""

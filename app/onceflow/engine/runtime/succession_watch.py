@@ -265,6 +265,7 @@ class SuccessionWatch:
         is_assigned = bool(self._claims)
         if role.stage is not Stage.SPEAKS:
             topics.append(positions_topic(role.other))
+        internal_ends = await self._internal_ends() if role.stage is Stage.READY else {}
         # A claim writes to the topic, and records wait for this look: read without asking first.
         watched = [Partition(topic, 0) for topic in topics]
         ends = await parts.clients.admin.end_offsets(watched) if succession.is_sure else {}
@@ -281,6 +282,8 @@ class SuccessionWatch:
             await self._other.refresh(role, self._other_notes)
         self._ends = ends  # unless an error came: then the same is read again
         self._hear(role)
+        if role.stage is Stage.READY:
+            succession.ready_limits = internal_ends
         if role.stage in SILENT:
             parts.inflow.release_all(HeldBy.OTHER_VERSION)
             parts.gate.progress.set()
@@ -288,6 +291,11 @@ class SuccessionWatch:
             if env.monotonic() - self._changed_s > SWITCH_S_MAX * 1.5:
                 await self._take_back(succession.role.other)
             await self._check_delivery()
+
+    async def _internal_ends(self) -> Mapping[Partition, int]:
+        """Return the end offsets of the topics that this version reads while it is READY."""
+        fetched = [p for p in self._parts.subscribed if self._succession.is_fetched(p.topic)]
+        return await self._parts.clients.admin.end_offsets(sorted(fetched)) if fetched else {}
 
     async def _check_delivery(self) -> None:
         """Find out whether the sinks have all rows of the epochs that are committed by now."""

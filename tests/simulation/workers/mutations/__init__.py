@@ -14,8 +14,7 @@ from itertools import count
 from typing import NamedTuple
 
 from simulation.workers.mutations import past_faults, protocol_variants, upgrade_variants
-from simulation.workers.plan import upgrade_seeds
-from simulation.workers.sweep import Outcome, run_requests
+from simulation.workers.sweep import Outcome, run_requests, upgrade_seeds
 
 MUTATIONS = {
     each.name: each

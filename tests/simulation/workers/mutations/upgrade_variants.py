@@ -26,6 +26,12 @@ MUTATIONS = (
         needs_upgrade=True,
     ),
     Mutation(
+        "ready-reads-on",
+        "A worker that has not seen the cutover processes what an active one has repartitioned.",
+        Edit("engine.clients.succession", "return self.ready_limits.get(partition, 0)", "pass"),
+        scenario="worker_learns_of_cutover_late",
+    ),
+    Mutation(
         "copy-misses-tombstones",
         "A copy resumes although compaction has removed tombstones since its position.",
         Edit("engine.tables.table_copies", "return is_old and ", "return False and "),
