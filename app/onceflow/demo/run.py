@@ -289,7 +289,7 @@ class _Job:
 
     def _tell_outcome(self, outcome: RunResult, truth: Truth, directory: Path) -> None:
         for example in outcome.findings.examples:
-            self._display.tell(f"[red]{example}[/red]")
+            self._display.tell(example)
         recoveries = ", ".join(f"{each:.1f} s" for each in outcome.recoveries_s)
         self._display.figures(
             {
