@@ -51,8 +51,7 @@ SOURCES = {
         "`upgrade status`": "cli.upgrade:document_of,table_document,topics_document "
         "decisions.upgrade:Treatment",
         "`upgrade cutover`, `upgrade rollback`": "cli.upgrade:outcome_of",
-        "`upgrade finish`": "cli.upgrade_finish:finish,_document_of "
-        "operate.upgrade.finish:Removal",
+        "`upgrade finish`": "cli.upgrade_finish:finish,_document_of operate.upgrade.finish:Removal",
         "`txn list`": "cli.txn_doing:listed",
         "Transaction": "cli.txn_doing:summary_of "
         "coordinator.vocabulary:HeuristicNote,TxnState,TxnStanding,Decision",
