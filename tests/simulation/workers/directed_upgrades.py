@@ -6,6 +6,8 @@ import json
 from functools import partial
 from typing import Any
 
+from confluent_kafka import Producer
+
 import onceflow
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over, roll_back
@@ -16,6 +18,7 @@ from simulation.workers.oracle import compare
 from simulation.workers.versions import app_id, internal_topics
 
 PATIENCE_S = 100
+OPEN_S = 8
 TOMBSTONES_S = 10
 """The ``delete.retention.ms`` of a changelog whose tombstones expire during a run."""
 
@@ -36,41 +39,72 @@ def _store_app(version: int) -> Any:
     return app
 
 
-def rollback_after_tombstones_expired(simulation: Simulation) -> None:
-    """The inactive version is down while a key is deleted and compaction removes the tombstone."""
-    kafka, options = simulation.kafka, CutoverOptions(wait_s=PATIENCE_S)
-    changelog = f"{app_id(2)}-values-changelog"
-    tombstones = {"cleanup.policy": "compact", "delete.retention.ms": str(TOMBSTONES_S * 1000)}
-    for topic, config in {"a": {}, "out": {}, changelog: tombstones}.items():
-        kafka.create_topic(topic, 1, config)
+class _Store:
+    """Two versions of `_store_app` with one worker each. Version 2 has copied three keys."""
 
-    def process(version: int, **values: int) -> None:
+    def __init__(self, simulation: Simulation) -> None:
+        self._simulation = simulation
+        for topic in ("a", "out"):
+            simulation.kafka.create_topic(topic, 1)
+        self.old, new = (simulation.add_worker(partial(_store_app, each)) for each in (1, 2))
+        self.old.start()
+        self.process(1, kept=1, deleted=2, changed=3)
+        new.start()
+        self.process(2)
+
+    def process(self, version: int, **values: int) -> None:
+        """Append records, and wait until a version has committed all input."""
+        kafka = self._simulation.kafka
         for key, value in values.items():
             kafka.append("a", key.encode(), b"%d" % value)
-        simulation.wait_until(lambda: not kafka.lag(app_id(version), ["a"]), PATIENCE_S)
+        self._simulation.wait_until(lambda: not kafka.lag(app_id(version), ["a"]), PATIENCE_S)
 
-    async def switch(command: Any) -> None:
-        await command(runtime_of(_store_app(2)), options, lambda _: None)
+    def check(self, version: int, **expected: int | None) -> None:
+        """Check the values that the active version has for some keys."""
+        self.process(version, **dict.fromkeys(expected, 0))
+        outputs = self._simulation.kafka.records("out")[-len(expected) :]
+        found = [(each.key.decode(), *json.loads(each.value)) for each in outputs]
+        for problem in compare("value", found, expected.items()):
+            self._simulation.report(*problem)
 
-    old, new = (simulation.add_worker(partial(_store_app, each)) for each in (1, 2))
-    old.start()
-    process(1, kept=1, deleted=2, changed=3)
-    new.start()
-    process(2)
-    simulation.run_command(partial(switch, cut_over))
+
+def _switch(simulation: Simulation, command: Any, make_app: Any = _store_app) -> None:
+    async def run() -> None:
+        await command(runtime_of(make_app(2)), CutoverOptions(wait_s=PATIENCE_S), lambda _: None)
+
+    simulation.run_command(run)
+
+
+def rollback_after_tombstones_expired(simulation: Simulation) -> None:
+    """The inactive version is down while a key is deleted and compaction removes the tombstone."""
+    config = {"cleanup.policy": "compact", "delete.retention.ms": str(TOMBSTONES_S * 1000)}
+    simulation.kafka.create_topic(f"{app_id(2)}-values-changelog", 1, config)
+    store = _Store(simulation)
+    _switch(simulation, cut_over)
     simulation.sleep(1)
-    old.shut_down()
-    simulation.wait_until(lambda: old.process is None, PATIENCE_S)
-    process(2, deleted=0, changed=4)
+    store.old.shut_down()
+    simulation.wait_until(lambda: store.old.process is None, PATIENCE_S)
+    store.process(2, deleted=0, changed=4)
     for _ in range(2):
         simulation.sleep(TOMBSTONES_S + 1)
-        kafka.clean_logs()
-    old.start()
-    simulation.run_command(partial(switch, roll_back))
-    process(1, kept=0, deleted=0, changed=0)
-    found = [(each.key, *json.loads(each.value)) for each in kafka.records("out")[-3:]]
-    for problem in compare("value", found, [(b"kept", 1), (b"deleted", None), (b"changed", 4)]):
-        simulation.report(*problem)
+        simulation.kafka.clean_logs()
+    store.old.start()
+    _switch(simulation, roll_back)
+    store.check(1, kept=1, deleted=None, changed=4)
+
+
+def cutover_while_copy_is_held_back(simulation: Simulation) -> None:
+    """An open transaction in the changelog hides later changes from the copy until it times out."""
+    store = _Store(simulation)
+    settings = {"transactional.id": "killed", "transaction.timeout.ms": OPEN_S * 1000}
+    producer = simulation.kafka.client(Producer, settings)
+    producer.init_transactions(PATIENCE_S)
+    producer.begin_transaction()
+    producer.produce(f"{APP_ID}-values-changelog", b"5", b'"kept"', partition=0)
+    producer.flush(PATIENCE_S)
+    store.process(1, changed=4)
+    _switch(simulation, cut_over)
+    store.check(2, kept=1, changed=4)
 
 
 def _repartitioning_app(version: int) -> Any:
@@ -103,12 +137,8 @@ def worker_learns_of_cutover_late(simulation: Simulation) -> None:
         if any(b'"marker":"rests"' in (each.value or b"") for each in transaction.records):
             disturb_looks(Fate.REQUEST_LOST)
 
-    async def switch() -> None:
-        options = CutoverOptions(wait_s=PATIENCE_S)
-        await cut_over(runtime_of(_repartitioning_app(2)), options, lambda _: None)
-
     kafka.on_commit.append(on_commit)
-    simulation.run_command(switch)
+    _switch(simulation, cut_over, _repartitioning_app)
     for number in numbers:
         kafka.append("a", None, b"%d" % number, partition=number // 4)
     simulation.sleep(2)

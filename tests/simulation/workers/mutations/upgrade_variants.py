@@ -11,7 +11,7 @@ MUTATIONS = (
         "cutover-before-copy",
         "A cutover does not wait until the carried tables are copied.",
         Edit(BACKLOG, "[*internal, *await self._copy_positions(standby)]", "internal"),
-        needs_upgrade=True,
+        scenario="cutover_while_copy_is_held_back",
     ),
     Mutation(
         "skipped-offsets-stay",
