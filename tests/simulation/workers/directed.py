@@ -29,6 +29,7 @@ from onceflow.simulation.sinks import Database, TwoPhaseSink
 from onceflow.simulation.worker import Worker, WorkerUnavailable
 from simulation.workers.directed_upgrades import (
     cutover_while_copy_is_held_back,
+    outer_join_renamed_and_rebuilt,
     rollback_after_tombstones_expired,
     worker_learns_of_cutover_late,
 )
@@ -546,6 +547,6 @@ SCENARIOS = {
         *(scan_finds_orphan, scan_during_commit, scan_during_claim),
         *(outage_at_each_step, stop_during_outage, new_topic_during_outage),
         *(rollback_after_tombstones_expired, worker_learns_of_cutover_late),
-        cutover_while_copy_is_held_back,
+        *(cutover_while_copy_is_held_back, outer_join_renamed_and_rebuilt),
     )
 }

@@ -12,9 +12,24 @@ import onceflow
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over, roll_back
 from onceflow.simulation.kafka import CommittedTransaction, Fate
+from onceflow.simulation.scheduler import START_WALL_S
 from onceflow.simulation.simulation import Simulation
-from simulation.workers.model import APP_ID
+from simulation.workers.model import (
+    APP_ID,
+    Action,
+    Agent,
+    Operation,
+    Plan,
+    Record,
+    Source,
+    Step,
+    StreamJoin,
+    Style,
+    Version,
+)
 from simulation.workers.oracle import compare
+from simulation.workers.plan import HISTORICAL_AGE_S
+from simulation.workers.scenario import run_plan
 from simulation.workers.versions import app_id, internal_topics
 
 PATIENCE_S = 100
@@ -147,3 +162,25 @@ def worker_learns_of_cutover_late(simulation: Simulation) -> None:
     simulation.wait_until(lambda: not kafka.lag(app_id(2), topics), PATIENCE_S)
     for problem in compare("send", [int(each.value) for each in kafka.records("out")], numbers):
         simulation.report(*problem)
+
+
+def outer_join_renamed_and_rebuilt(simulation: Simulation) -> None:
+    """The timers of unmatched records are an internal table, which is renamed with its join."""
+    start_ms = int(START_WALL_S - HISTORICAL_AGE_S) * 1000
+    records = [
+        Record(f"{topic}{n}", topic, "k0", "k0", start_ms + n * 20_000, at_s=n / 2)
+        for n, topic in enumerate("abababab")
+    ]
+    operations = Operation(Action.START, 0.5), Operation(Action.CUTOVER, 2)
+    plan = Plan(
+        seed=0,
+        agents=(Agent("g0", Source.JOIN, Style.PLAIN, (Step.SEND,)),),
+        records=tuple(records),
+        settings={},
+        stream_join=StreamJoin("outer"),
+        versions=(
+            Version(1),
+            Version(2, rebuild=("joined",), renamed=("joined",), operations=operations),
+        ),
+    )
+    run_plan(plan, simulation)

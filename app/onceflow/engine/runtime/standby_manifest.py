@@ -64,6 +64,16 @@ def definitions_of(context: Context) -> dict[str, TableDefinition]:
     return found
 
 
+def with_internal_tables(renamed: Mapping[str, str], context: Context) -> dict[str, str]:
+    """Add to the setting ``renamed`` the internal tables that are named after its entries."""
+    internal = {
+        name: renamed[owner] + name.removeprefix(owner)
+        for name, owner in _owners(context).items()
+        if owner in renamed and name.startswith(owner)
+    }
+    return internal | {**renamed}
+
+
 def _owners(context: Context) -> dict[str, str]:
     """Return the join or table that each internal table belongs to."""
     owners = {name: join.name for join in context.joins for name in _named("table", join.parts)}

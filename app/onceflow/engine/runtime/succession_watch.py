@@ -23,6 +23,7 @@ from onceflow.engine.records.input import HeldBy
 from onceflow.engine.runtime.left_out import recall_lineage
 from onceflow.engine.runtime.other_version import OtherVersion
 from onceflow.engine.runtime.retired import check_not_retired, refuse_retired
+from onceflow.engine.runtime.standby_manifest import with_internal_tables
 from onceflow.engine.runtime.standby_planner import StandbyPlanner
 from onceflow.engine.runtime.succession_refusals import refuse_moved_keys, refuse_wall_timers
 from onceflow.environment import env
@@ -170,7 +171,7 @@ class SuccessionWatch:
                 "(renamed=) refers to. No records were processed. Its tables and agents are: "
                 f"{', '.join(sorted(known))}."
             )
-        return renamed
+        return with_internal_tables(renamed, self._parts)
 
     async def run(self) -> None:
         """Look again and again; ends with the worker.
