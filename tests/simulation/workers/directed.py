@@ -30,6 +30,7 @@ from onceflow.simulation.worker import Worker, WorkerUnavailable
 from simulation.workers.directed_upgrades import (
     cutover_while_copy_is_held_back,
     outer_join_renamed_and_rebuilt,
+    rebuild_past_a_failed_call,
     rollback_after_tombstones_expired,
     worker_learns_of_cutover_late,
 )
@@ -548,5 +549,6 @@ SCENARIOS = {
         *(outage_at_each_step, stop_during_outage, new_topic_during_outage),
         *(rollback_after_tombstones_expired, worker_learns_of_cutover_late),
         *(cutover_while_copy_is_held_back, outer_join_renamed_and_rebuilt),
+        rebuild_past_a_failed_call,
     )
 }

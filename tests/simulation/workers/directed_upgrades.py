@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -15,9 +16,12 @@ from onceflow.simulation.kafka import CommittedTransaction, Fate
 from onceflow.simulation.scheduler import START_WALL_S
 from onceflow.simulation.simulation import Simulation
 from simulation.workers.model import (
+    ALWAYS,
     APP_ID,
     Action,
     Agent,
+    Error,
+    Failure,
     Operation,
     Plan,
     Record,
@@ -164,23 +168,27 @@ def worker_learns_of_cutover_late(simulation: Simulation) -> None:
         simulation.report(*problem)
 
 
+def _plan(agent: Agent, topics: str, version: Version) -> Plan:
+    """Return a plan with a record for each letter of ``topics``, and a cutover in their middle."""
+    start_ms = int(START_WALL_S - HISTORICAL_AGE_S) * 1000
+    records = tuple(
+        Record(f"{topic}{n}", topic, "k0", "k0", start_ms + n * 20_000, at_s=n / 2)
+        for n, topic in enumerate(topics)
+    )
+    operations = Operation(Action.START, 0.5), Operation(Action.CUTOVER, len(topics) / 4)
+    versions = Version(1), replace(version, operations=operations)
+    return Plan(seed=0, agents=(agent,), records=records, settings={}, versions=versions)
+
+
 def outer_join_renamed_and_rebuilt(simulation: Simulation) -> None:
     """The timers of unmatched records are an internal table, which is renamed with its join."""
-    start_ms = int(START_WALL_S - HISTORICAL_AGE_S) * 1000
-    records = [
-        Record(f"{topic}{n}", topic, "k0", "k0", start_ms + n * 20_000, at_s=n / 2)
-        for n, topic in enumerate("abababab")
-    ]
-    operations = Operation(Action.START, 0.5), Operation(Action.CUTOVER, 2)
-    plan = Plan(
-        seed=0,
-        agents=(Agent("g0", Source.JOIN, Style.PLAIN, (Step.SEND,)),),
-        records=tuple(records),
-        settings={},
-        stream_join=StreamJoin("outer"),
-        versions=(
-            Version(1),
-            Version(2, rebuild=("joined",), renamed=("joined",), operations=operations),
-        ),
-    )
-    run_plan(plan, simulation)
+    agent = Agent("g0", Source.JOIN, Style.PLAIN, (Step.SEND,))
+    plan = _plan(agent, "abababab", Version(2, rebuild=("joined",), renamed=("joined",)))
+    run_plan(replace(plan, stream_join=StreamJoin("outer")), simulation)
+
+
+def rebuild_past_a_failed_call(simulation: Simulation) -> None:
+    """The standby makes no async I/O call for a record that the old version has dead-lettered."""
+    failure = Failure("a0", "ahead", Error.VALUE_ERROR, ALWAYS)
+    agent = Agent("g0", Source.A, Style.AHEAD, (Step.COUNT,), "dead_letter", failures=(failure,))
+    run_plan(_plan(agent, "aaaaaa", Version(2, rebuild=("count_a",))), simulation)

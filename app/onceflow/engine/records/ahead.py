@@ -408,7 +408,10 @@ class Calls(EndsWithEpoch):
                 self._deferred[partition] = 0
 
     def is_for_others(self, agent: str, run: Run, index: int) -> bool:
-        """Return whether a record is a dead letter that goes back to other agents."""
+        """Return whether a record is replayed for other agents, or left out for this one."""
+        left_out = self.context.succession.left_out.get(run.partition)
+        if left_out and agent in left_out.get(run.offsets[index], ()):
+            return True
         if run.headers is None:
             return False
         if is_for_another(self.context.app_ids, run, index):
