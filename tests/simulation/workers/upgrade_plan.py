@@ -39,7 +39,7 @@ SWITCH_S, OTHER_S = 2.0, 0.5
 """The share of the input's time that a switch gets, and that any other operation gets."""
 
 SCRIPTS = (
-    *[(Action.CUTOVER,)] * 6,
+    *[(Action.CUTOVER,)] * 10,
     *[(Action.CUTOVER, Action.ROLLBACK)] * 2,
     (Action.CUTOVER, Action.STOP_OLD, Action.ROLLBACK),
     (Action.CUTOVER, Action.ROLLBACK, Action.CUTOVER),
@@ -77,7 +77,7 @@ def with_upgrades(rng: Random, plan: Plan) -> Plan:
         limits=(*plan.limits, *_draw_limits(rng).items()),
     )
     plan = replace(plan, settings=plan.settings | _thrifty_settings(rng, plan))
-    versions = [Version(number) for number in range(1, rng.choice((3, 3, 3, 3, 4)))]
+    versions = [Version(number) for number in range(1, 4 if rng.random() < 0.15 else 3)]
     # With an idle timeout, the wall clock decides which records are late.
     if plan.idle_after_s is None and rng.random() < 0.45:
         plan = _without_timing(plan)
@@ -127,7 +127,8 @@ def _with_repeatable_failures(agent: Agent) -> Agent:
     # A standby knows the dead letters of the input, but not those of the other's internal topics.
     may_fail = agent.source in DIRECT_SOURCES or agent.on_error in ("wait", "skip")
     failures = [each for each in agent.failures if may_fail and each.error is not Error.HANG]
-    if agent.source not in DIRECT_SOURCES:  # A standby writes no row that a sink could reject.
+    # No sink rejects a standby's rows, and a skipped record leaves no dead letter.
+    if agent.source not in DIRECT_SOURCES or agent.on_error == "skip":
         failures = [each for each in failures if each.error is not Error.REJECTED_ROW]
     return replace(agent, failures=tuple(failures), retries_max=2 * FAULTS_MAX)
 
@@ -201,7 +202,7 @@ def _with_scripts(rng: Random, plan: Plan) -> Plan:
     at_s, versions = OTHER_S, [first]
     for version in later:
         is_last = version is later[-1]
-        script = rng.choice(SCRIPTS if len(later) == 1 else (*SCRIPTS, *SCRIPTS[:1] * 20))
+        script = rng.choice(SCRIPTS if len(later) == 1 else (*SCRIPTS, *SCRIPTS[:1] * 40))
         actions = [Action.START, *script]
         if not is_last and actions[-1] is Action.ROLLBACK:
             actions.append(Action.CUTOVER)
@@ -237,13 +238,13 @@ def _with_faults(rng: Random, plan: Plan) -> Plan:
 
     def with_faults(operation: Operation) -> Operation:
         faults = tuple(_draw_fault(rng, each) for each in disturbed if each is operation)
-        is_killed = operation.action in (*SWITCHES, Action.FINISH) and rng.random() < 0.4
+        is_killed = operation.action in (*SWITCHES, Action.FINISH) and rng.random() < 0.25
         writes = 16 if operation.action is Action.FINISH else 28
         return replace(
             operation,
             faults=faults,
-            kills=tuple(rng.randrange(writes) for _ in range(is_killed * rng.choice((1, 1, 2)))),
-            is_abandoned=is_killed and rng.random() < 0.03,
+            kills=tuple(rng.randrange(writes) for _ in range(is_killed * rng.choice((1, 1, 1, 2)))),
+            is_abandoned=is_killed and rng.random() < 0.05,
         )
 
     versions = (replace(e, operations=tuple(map(with_faults, e.operations))) for e in plan.versions)
