@@ -450,7 +450,8 @@ def stop_for_calls_ahead(simulation: Simulation) -> None:
     simulation.kafka.create_topic("a", 1)
     for number in (1, 2, 3):
         simulation.kafka.append("a", None, b"%d" % number)
-    simulation.is_expected_exit = lambda ended: "offset 1: ValueError: 2" in str(ended.error)
+    # Depending on timing, these exits count as crashes, and the last one then names that cause.
+    simulation.is_expected_exit = lambda ended: "a[0] offset 1" in str(ended.error)
     worker = simulation.add_worker(make_app)
     worker.start()
     if not simulation.wait_until(lambda: len(worker.exits) == 8, PATIENCE_S):
