@@ -32,9 +32,9 @@ _MOVING = "moving the rows of"
 _STILL_MEMBERS = "members are in the group"
 """What it says until the session of a killed worker has ended."""
 
-_START_WORKERS = "start the workers"
-"""What it says if they have something left to do: to read the old partitions, or to hand them over,
-as when they were stopped while one took over from another."""
+_START_WORKERS = re.compile("start (the workers|a worker)")
+"""Its advice if workers have something left to do: to read the old partitions, to hand them over,
+or to report the end of a sink transaction that the coordinator missed during an election."""
 
 _TENTHS = 1, 2, 9
 """How many flights come while all producers know the old partitions only, until the rows have
@@ -182,7 +182,7 @@ class Changes:
                 said = command.log_tail().rpartition("onceflow: ")[2].lower()
                 if code == _NOT_YET and _STILL_MEMBERS in said:
                     await asyncio.sleep(LOOK_S)
-                elif code == _NOT_YET and _START_WORKERS in said:
+                elif code == _NOT_YET and _START_WORKERS.search(said):
                     return False
                 else:
                     raise _failure(command, code)
