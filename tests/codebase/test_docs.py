@@ -13,7 +13,9 @@ from onceflow.settings import Settings
 
 GUIDES = ROOT / "app" / "docs"
 DOCUMENTS = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted(GUIDES.rglob("*.md"))]
-OTHER_VARIABLES = frozenset({"BROKER", "CACHE", "DEMO_POSTGRES", "FILE", "INTO", "META_ENDPOINTS"})
+OTHER_VARIABLES = frozenset(
+    {"BROKER", "CACHE", "DEMO_POSTGRES", "FILE", "GROUP_BY_NAMES", "INTO", "META_ENDPOINTS"}
+)
 """Variables with the prefix that are read elsewhere than as settings."""
 
 

@@ -26,7 +26,7 @@ DOCUMENTS = {
 }
 BLOCK = re.compile(r"```python\n(.*?)```", re.DOTALL)
 REGISTRY = re.compile(r'schema_registry="http[^"]*"')
-UPGRADE = re.compile(r'(onceflow\.App\([^)]*?)after="[^"]*"')
+UPGRADE = re.compile(r'(onceflow\.App\([^)]*?)(?:after|upgrade_from)="[^"]*"')
 """The new version of a blue/green upgrade, which runs here without its old version."""
 
 
