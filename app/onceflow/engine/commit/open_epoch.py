@@ -82,15 +82,24 @@ class OpenEpoch:
     def has_due_work(self) -> bool:
         """Return whether the last epoch left work that is due already: windows, timers or joins."""
         context = self.context
-        tables = context.unfrozen(context.tables())
-        expiring = [each for each in tables if each.kind.clock is Clock.PARTITION]
         if context.succession.is_silent and self.standby.copies.has_backlog():
             return True
         return not context.stands_still and (
-            any(task.has_due_left for task in self.tasks.open.values())
-            or any(part.expiry.backlog for each in expiring for part in each.parts.values())
-            or any(join.is_busy() for join in context.unfrozen(context.table_joins))
+            any(task.has_due_left for task in self.tasks.open.values()) or bool(self._continuing())
         )
+
+    def _continuing(self) -> list[str]:
+        """Return the tables and joins that the next epoch changes without any record or clock."""
+        unfrozen = self.context.unfrozen
+        expiring = [
+            table.name
+            for table in unfrozen(self.context.tables())
+            if table.kind.clock is Clock.PARTITION
+            and any(part.expiry.backlog for part in table.parts.values())
+        ]
+        return expiring + [
+            each.name for each in unfrozen(self.context.table_joins) if each.is_busy()
+        ]
 
     def held_bytes(self) -> int:
         """Return about what the epoch's records, sends, rows, writes and calls' results take."""
@@ -119,7 +128,7 @@ class OpenEpoch:
         cursors = self.gate.cursors
         busy = {c.owner for c in cursors if c.in_progress or c.batch or c.batches or c.collected}
         found = [f"records of agent {name}" for name in sorted(busy)]
-        found += [f"changes of table {each.name}" for each in self._sources() if each.is_dirty()]
+        found += [f"changes of table {name}" for name in self._continuing()]
         if any(task.has_due_left for task in self.tasks.clocks.pending()):
             found.append("windows or timers that are due")
         if stage is Stage.FINISHES and (self._has_output() or not succession.is_delivered):
