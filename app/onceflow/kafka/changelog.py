@@ -17,11 +17,11 @@ share their clients through a `ReaderPool`.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from typing import NamedTuple
 
-from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from onceflow import limits
 from onceflow.environment import env
@@ -37,6 +37,9 @@ LOG_START = -1
 
 LOG_END = -2
 """Start position: the high watermark; only what comes later is read."""
+
+_TOPIC_SCAN_S = 1.0
+"""The interval at which librdkafka requests the metadata of topics that are new to a client."""
 
 _REUSED_SILENCE_S = 2.0
 """How long a reused consumer may make no progress before it is replaced by a new one."""
@@ -71,6 +74,7 @@ class ReaderPool:
         self.admin = admin
         self._lock = env.lock()
         self._idle: Consumer | None = None
+        self._known: tuple[Consumer | None, frozenset[str]] = None, frozenset()
         self._is_connected = self._is_closed = False
 
     def connect(self) -> None:
@@ -91,6 +95,20 @@ class ReaderPool:
         with self._lock:
             idle, self._idle = self._idle, None
         return idle
+
+    def introduce(self, consumer: Consumer, topics: Iterable[str]) -> None:
+        """Let a reused consumer look up the topics that it has not read before. Blocks.
+
+        A connected client would otherwise wait for librdkafka's next periodic scan of its topics.
+        """
+        known = self._known[1] if self._known[0] is consumer else frozenset[str]()
+        new = frozenset(topics) - known
+        self._known = consumer, known | new
+        until_s = env.monotonic() + _TOPIC_SCAN_S
+        with suppress(KafkaException):  # The read itself reports what is wrong.
+            for topic in sorted(new):
+                if env.monotonic() < until_s:
+                    consumer.list_topics(topic, timeout=_TOPIC_SCAN_S)
 
     def release(self, consumer: Consumer) -> None:
         """Keep a consumer without partitions for the next reader, or close it."""
@@ -184,8 +202,10 @@ class ChangelogReader:
         if self._consumer is None:
             # Without anything left to read, silence would not reveal a broken consumer.
             idle = self._pool.acquire() if self._pool is not None and self.remaining() else None
-            self._is_reused, self._progress_s = idle is not None, env.monotonic()
             self._consumer = _new_consumer(self._config, self._isolation) if idle is None else idle
+            if idle is not None and self._pool is not None:
+                self._pool.introduce(idle, {partition.topic for partition in self._position})
+            self._is_reused, self._progress_s = idle is not None, env.monotonic()
             self._assign(self._consumer)
         elif self._is_denied or (self._is_reused and (self._has_failed or self._is_stalled())):
             former, self._consumer = self._consumer, _new_consumer(self._config, self._isolation)

@@ -25,6 +25,11 @@ class Client:
         self.batches = list(batches)
         self.assigned = []
         self.is_closed = False
+        self.listed = []
+
+    def list_topics(self, topic, timeout):
+        del timeout
+        self.listed.append(topic)
 
     def unassign(self):
         self.assigned.append([])
@@ -114,6 +119,7 @@ def test_readers_of_a_pool_use_one_consumer_in_turn(monkeypatch):
     assert [consumers.read(8), consumers.read(9), consumers.read(7)] == [[8], [], [7, 8]]
     [only] = consumers.created
     assert only.assigned == [[("log", 0, 8)], [], [("log", 0, 7)], []]
+    assert only.listed == ["log"]
     assert not only.is_closed
     consumers.pool.close()
     assert only.is_closed
