@@ -130,7 +130,10 @@ def _with_repeatable_failures(agent: Agent) -> Agent:
     # No sink rejects a standby's rows, and a skipped record leaves no dead letter.
     if agent.source not in DIRECT_SOURCES or agent.on_error == "skip":
         failures = [each for each in failures if each.error is not Error.REJECTED_ROW]
-    return replace(agent, failures=tuple(failures), retries_max=2 * FAULTS_MAX)
+    # The reader of a join that may use any table requires the join to be rebuilt with each of them.
+    is_join = agent.source in JOIN_SOURCES
+    steps = tuple(each for each in agent.steps if not (is_join and each is Step.CURRENT_EVENT))
+    return replace(agent, steps=steps, failures=tuple(failures), retries_max=2 * FAULTS_MAX)
 
 
 def _with_computed_tables(rng: Random, plan: Plan, versions: list[Version]) -> list[Version]:

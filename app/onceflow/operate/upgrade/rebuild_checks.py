@@ -119,6 +119,14 @@ class _Table:
         return self.comparison is not None and self.comparison.is_readable
 
     @property
+    def may_close(self) -> bool:
+        """Whether the standby may have yet to close entries that the active version has closed."""
+        definition = self.plan.definition
+        # An outer join emits its unmatched records through timers, which are not compared.
+        is_outer_join = bool(definition.owner) and definition.traits["kind"] == "timers"
+        return is_outer_join or (self.outcome is not None and bool(self.outcome.has_due))
+
+    @property
     def differences(self) -> list[Difference]:
         return [] if self.outcome is None else self.outcome.differences
 
@@ -359,7 +367,7 @@ class RebuildChecks:
             )
             return report
         # Callbacks of entries that the standby has yet to close may still change any table.
-        is_closing = any(each.outcome and each.outcome.has_due for each in self._tables)
+        is_closing = any(each.may_close for each in self._tables)
         is_final = is_paused or not is_closing
         for text, is_certain in self._findings(table, is_paused=is_paused):
             if is_certain and (is_final or not table.is_comparable):
