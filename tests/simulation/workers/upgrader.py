@@ -12,6 +12,7 @@ from onceflow.decisions.succession import Stage
 from onceflow.engine.clients.context import dead_letter_topic
 from onceflow.engine.runtime.runtime import Runtime, runtime_of
 from onceflow.errors import OnceflowError
+from onceflow.kafka.offsets import Pending
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over, roll_back
 from onceflow.operate.upgrade.finish import FinishOptions, finish, plan_finish
 from onceflow.simulation.faults import inject
@@ -275,7 +276,9 @@ class Upgrader:
                 self._after_kill(operation)
             except Exception as error:  # noqa: BLE001 - reported
                 self._say(repr(error))
-                is_excused = isinstance(error, OnceflowError) and self._is_disturbed
+                # The transaction of a killed worker can stay open for long after the fault.
+                is_blocked = isinstance(error, Pending) and simulation.kafka.has_open_transactions()
+                is_excused = is_blocked or (isinstance(error, OnceflowError) and self._is_disturbed)
                 if not is_excused or simulation.scheduler.now > until_s:
                     kind = f"{operation.action} failed: {type(error).__name__}"
                     simulation.report(kind, "".join(traceback.format_exception(error, limit=-3)))
