@@ -466,8 +466,16 @@ class Positions:
 
     async def read_ended_notes(self) -> Mapping[Partition, KeptPosition]:
         """Return the same, without what lies behind the transaction of a worker that has died."""
-        self._read = await asyncio.to_thread(self._read_on, None, *self._read)
-        return self._read[1]
+        partition = Partition(self.topic, 0)
+        while True:
+            position, kept, is_complete = await asyncio.to_thread(self._read_on, None, *self._read)
+            self._read = position, kept
+            if is_complete:
+                return kept
+            # A slow broker is silent too. Notes that are missing would change the version's role.
+            stable = await self._clients.admin.last_stable_offsets([partition])
+            if position >= stable[partition]:
+                return kept
 
     async def directory(self) -> Directory:
         """Return the notes that the topic has at this moment; raises as `last`."""
@@ -478,18 +486,20 @@ class Positions:
         reading = asyncio.to_thread(self._read_on, partitions, *self._read)
         if self._app_id == self._clients.config.group:
             reading = self._clients.forgotten.unblocking(reading, Partition(self.topic, 0))
-        self._read = await reading
-        return {each: self._read[1][each] for each in partitions & self._read[1].keys()}
+        position, kept, _ = await reading
+        self._read = position, kept
+        return {each: kept[each] for each in partitions & kept.keys()}
 
     def _read_on(
         self,
         missing: frozenset[Partition] | None,
         position: int,
         known: dict[Partition, KeptPosition],
-    ) -> tuple[int, dict[Partition, KeptPosition]]:
+    ) -> tuple[int, dict[Partition, KeptPosition], bool]:
         """Read the topic from ``position`` to its present end. Blocks: use a thread.
 
-        With ``missing`` None, the first transaction that stays open is an end as well.
+        With ``missing`` None, it stops early if nothing arrives. Returns the new position, the
+        notes, and whether the end was reached.
         """
         partition, kept = Partition(self.topic, 0), dict(known)
         reader = self._clients.open_reader({partition: position})
@@ -504,6 +514,6 @@ class Positions:
                     break
                 elif env.monotonic() - heard_s > OFFSETS_S_MAX:
                     raise Pending(self._app_id, missing or frozenset(), OFFSETS_S_MAX)
-            return reader.position(partition), kept
+            return reader.position(partition), kept, not reader.remaining()
         finally:
             reader.close()
