@@ -694,19 +694,21 @@ class PollThread:
 
     @unmasked()
     def _revoked(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
+        assigned = partitions_of(partitions) & self._owned  # Others were declined.
         self._forget(partitions_of(partitions), self._on_revoked, self._bounds.revoke_s)
-        self._unassign(consumer, partitions)
+        self._unassign(consumer, assigned)
 
     @unmasked()
     def _lost(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         if self._is_named and not consumer.memberid():  # a fenced member keeps its id
             self._session_lost_s = env.monotonic()
+        assigned = partitions_of(partitions) & self._owned
         self._forget(partitions_of(partitions), self._on_lost, self._bounds.lost_s)
-        self._unassign(consumer, partitions)
+        self._unassign(consumer, assigned)
 
-    def _unassign(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
+    def _unassign(self, consumer: Consumer, partitions: frozenset[Partition]) -> None:
         if self._incremental:
-            consumer.incremental_unassign(bare(partitions_of(partitions)))
+            consumer.incremental_unassign(bare(partitions))
         else:
             consumer.unassign()
 
