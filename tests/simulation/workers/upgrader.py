@@ -128,7 +128,8 @@ class Upgrader:
         for number, workers in self.workers.items():
             for worker in workers if number != self._ledger.active.number else ():
                 worker.shut_down()
-                worker.kill()
+                if Sink.FILES not in self._plan.sinks:  # It writes its last files as it stops.
+                    worker.kill()
 
     def add_commit(self, transaction: CommittedTransaction) -> bool:
         """Check a transaction, and start the faults for new roles; return if it was a cutover."""
