@@ -394,7 +394,8 @@ class Agent(faust.Agent):
         """Replace all actors after an abort; the new ones use the same subscriptions."""
         if isinstance(self.channel, Topic):
             async with self._changing_actors:
-                await self._replace_actors(self.live_actors())
+                if not self.should_stop:  # The stop would wait for the new actors forever.
+                    await self._replace_actors(self.live_actors())
 
     def replace_actor_of(self, record: object) -> Coroutine[Any, Any, None]:
         """Replace the actor that got a record last; the others may have the next records by then.
