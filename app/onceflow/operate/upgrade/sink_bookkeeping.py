@@ -27,7 +27,7 @@ Sink: TypeAlias = Participant | OutboxSink
 
 
 class SinkFindings(NamedTuple):
-    """What the sinks still hold for a version, each as a reason with advice.
+    """The unfinished work of a version in its sinks, each as a reason with advice.
 
     Attributes:
         unfinished: transactions that are in doubt, and rows that were not delivered.

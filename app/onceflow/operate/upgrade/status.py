@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 class Progress(NamedTuple):
-    """What the notes and offsets of both versions show. Tables have their names in the standby.
+    """The progress of an upgrade. Tables have their names in the standby.
 
     Attributes:
         inputs: the offsets in the partitions that both read.
@@ -195,7 +195,7 @@ class RiskChecks:
         active, standby = found.active, found.standby
         risks = Risks([*definition_risks(found)], [], [])
         if count := await self._failures(standby.name):
-            # Failures from before the old version's own cutover cannot be told from new ones.
+            # Failures from before the old version's own cutover look the same as new ones.
             may_be_old = found.is_rollback and bool(standby.begun.after or not standby.manifest)
             (risks.warnings if may_be_old else risks.blockers).append(
                 f"{standby.name} has dead-lettered (given up on) {count:,} "
@@ -248,7 +248,7 @@ def accept(blockers: Iterable[str], say: Callable[[str], None]) -> None:
 
 
 class TableStatus(NamedTuple):
-    """What a cutover does with one table.
+    """The treatment of one table in a cutover.
 
     Attributes:
         treatment: a `Treatment`, or "dropped".
