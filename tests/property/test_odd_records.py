@@ -321,3 +321,51 @@ async def test_an_error_of_any_class_sets_its_record_aside(read, tmp_path):
     for letter, expected in zip(letters, ERRORS, strict=True):
         reason = dict(letter.headers)["onceflow-error"].decode()
         assert reason.removeprefix(f"{__name__}.").startswith(expected)
+
+
+async def panic(*_):
+    raise PanicError("no")
+
+
+def in_agent(app, numbers):
+    @app.agent(numbers)
+    async def read(stream):
+        async for _ in stream:
+            await panic()
+
+
+def in_async_call(app, numbers):
+    @app.agent(numbers, ahead=panic)
+    async def read(stream):
+        async for _ in stream:
+            pass
+
+
+def in_forwarding_stream(app, numbers):
+    @app.agent(numbers)
+    async def read(stream):
+        async for _ in stream.group_by(panic, name="by"):
+            pass
+
+
+def in_window_callback(app, numbers):
+    counts = app.Table("counts", default=int, on_window_close=panic).tumbling(10, grace=0)
+
+    @app.agent(numbers)
+    async def read(stream):
+        async for number in stream:
+            counts[number] += 1
+
+
+@pytest.mark.parametrize(
+    "declare", [in_agent, in_async_call, in_forwarding_stream, in_window_callback]
+)
+async def test_a_panic_in_any_user_code_follows_the_error_policy(declare, tmp_path, caplog):
+    app = onceflow.App("odd", topic_partitions=1, on_error="skip")
+    declare(app, app.topic("numbers", value_type=int))
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed_many("numbers", [(None, number) for number in range(5)])
+        await driver.finish()
+        assert [len(agent.live_actors()) for agent in app.agents.values()] == [1]
+    assert caplog.text.count("PanicError: no") >= 5
+    assert "Crashed" not in caplog.text, "Faust's supervisor must not restart the actor"

@@ -39,6 +39,7 @@ from onceflow.engine.records.event import (
 )
 from onceflow.engine.records.sender import Sender
 from onceflow.engine.records.undo_scope import with_savepoints
+from onceflow.engine.records.user_errors import reraise_interruption
 from onceflow.engine.runtime.background import hold_request
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.environment import random_uuid
@@ -328,7 +329,8 @@ class Agent(faust.Agent):
                 )
                 failure.__cause__ = error
                 await self._report(aref, failure, aborts)
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - loop root: the agent's own code
+        except BaseException as error:  # noqa: BLE001 - loop root: the agent's own code
+            reraise_interruption(error)
             await self._report(aref, error, aborts)
         else:
             # Perhaps it never read, because it is switched off: then it regroups nothing.
@@ -355,7 +357,7 @@ class Agent(faust.Agent):
             await asyncio.gather(*actors, return_exceptions=True)
         await super().on_stop()
 
-    async def _report(self, aref: ActorRef, error: Exception | SystemExit, aborts: int) -> None:
+    async def _report(self, aref: ActorRef, error: BaseException, aborts: int) -> None:
         """Pass the failure to the policy and the user's callback; errors there end the worker."""
         runtime, stream = runtime_of(self.app), cast("Stream", aref.stream.get_active_stream())
         _keep_subscriptions(stream)

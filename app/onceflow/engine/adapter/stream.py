@@ -43,6 +43,7 @@ from onceflow.engine.records.event import (
 from onceflow.engine.records.gate import Cursor
 from onceflow.engine.records.reader import Acks, Batch, Blamed, HandedOut, Reader
 from onceflow.engine.records.schema_codec import check_passed_on
+from onceflow.engine.records.user_errors import reraise_interruption
 from onceflow.engine.runtime.runtime import punctuator_of, runtime_of
 from onceflow.environment import env
 from onceflow.errors import ConfigError
@@ -747,7 +748,8 @@ class Stream(faust.Stream):
             self._passive_started.set()
             async for _ in self:
                 pass
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - loop root: the record is to blame
+        except BaseException as error:  # noqa: BLE001 - loop root: the record is to blame
+            reraise_interruption(error)
             runtime_of(self.app).failures.failed(self.reader, error)
         finally:
             self._passive = False

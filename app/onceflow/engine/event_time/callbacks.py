@@ -21,6 +21,7 @@ from onceflow.engine.records.event import RecordEvent, RecordRef, current_event_
 from onceflow.engine.records.gate import Gate
 from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
 from onceflow.engine.records.reader import Batch
+from onceflow.engine.records.user_errors import reraise_interruption
 from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.environment import env
@@ -230,12 +231,13 @@ class Callbacks:
         try:
             running = table.on_window_close(arguments.key, arguments.value)
             await _within(self.context.settings.record_bound_s, running)
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - loop root: the app's own code
-            failure = error
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
             failure = error  # The callback awaited something that was cancelled elsewhere.
+        except BaseException as error:  # noqa: BLE001 - loop root: the app's own code
+            reraise_interruption(error)
+            failure = error
         if self.gate.stamp is not self.stamp or self.gate.rejected is not None:
             raise StaleAttempt(
                 f"The transaction in which {table.callback} of {table.name} ran was aborted. The "

@@ -30,6 +30,7 @@ from onceflow.engine.records.input import Input, Inputs
 from onceflow.engine.records.reader import Batch, Blamed, Suspected
 from onceflow.engine.records.returned import Called, CallsAhead, Returned, memory_of
 from onceflow.engine.records.run_parts import part_of
+from onceflow.engine.records.user_errors import reraise_interruption
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError
 from onceflow.ids import Partition, Stamp
@@ -150,7 +151,7 @@ class AgentCalls:
         task = cast("asyncio.Task[None]", asyncio.current_task())
         bound = asyncio.timeout(self.ahead.bound_s)
         results: dict[int, Any] = {}
-        error: Exception | SystemExit | None = None
+        error: BaseException | None = None
         try:
             async with bound:
                 results = await self._results(records)
@@ -160,7 +161,8 @@ class AgentCalls:
             error = ProcessingError(
                 f"the ahead= function awaited something that was cancelled ({cancelled!r})"
             )
-        except (Exception, SystemExit) as raised:  # noqa: BLE001 - loop root: on_error decides
+        except BaseException as raised:  # noqa: BLE001 - loop root: on_error decides
+            reraise_interruption(raised)
             error = raised
             if bound.expired():
                 error = TimeoutError(f"the call took longer than call_bound_s={self.ahead.bound_s}")
