@@ -22,7 +22,7 @@ pytestmark = pytest.mark.kafka
 async def reads_on_after_a_fence(reader, bootstrap, topic):
     """Wait until the member was fenced and has its partition again; check that it delivers."""
     await until(lambda: any("fenced" in str(each) for each in reader.of("failure")))
-    assert all(isinstance(each, Unreachable) for each in reader.of("failure"))
+    assert [each for each in reader.of("failure") if not isinstance(each, Unreachable)] == []
     await until(lambda: reader.kinds()[-1] == "assigned")
     produce(bootstrap, topic, [{"value": b"after"}])
     await until(lambda: reader.records.get(Partition(topic, 0)) == [(0, b"after")])

@@ -389,44 +389,66 @@ def require_listener(bootstrap_servers: str) -> None:
     )
 
 
-class OnlyLogged:
-    """What a producer says in its log and nowhere else.
+class DisconnectLog:
+    """A client's logger, which also tracks the connections that the client has lost.
+
+    librdkafka calls the error callback only when all brokers are down. The loss of a single
+    connection appears only in its log.
 
     Args:
-        settings: of the client, changed: it logs this whatever the user wants to see.
+        settings: the client's settings. They are changed so that it logs disconnects to this
+            object, whichever level the user has chosen.
 
     Attributes:
-        disconnects: connections that it has lost. It calls back only when all brokers are gone. Of
-            more than two alike within half a minute it logs nothing, so the first has to count.
-        doubt: why its present transaction must not commit: it may lack records. A broker may refuse
-            the first request for a partition, of which it has not heard yet, and take the second
-            one. The client then reports the records of both as delivered.
+        disconnects: the number of lost connections. librdkafka suppresses more than two identical
+            lines within half a minute, so callers must react to the first.
+        last_disconnect_s: when the last connection was lost (monotonic clock).
     """
 
     def __init__(self, settings: dict[str, Any]) -> None:
         self.disconnects = 0
-        self.doubt: TransactionAborted | None = None
+        self.last_disconnect_s = float("-inf")
         self._logger: logging.Logger = settings["logger"]
         level = int(settings.get("log_level", _LOGGED))
-        contexts = settings.get("debug")
-        self._level = _LEVELS[level] if contexts else max(_LEVELS[level], logging.INFO)
+        self._level = _LEVELS[level] if settings.get("debug") else max(_LEVELS[level], logging.INFO)
         self._is_shown = str(settings.get("log.connection.close", True)).lower() != "false"
         settings |= {"logger": self, "log_level": max(level, _LOGGED), "log.connection.close": True}
+
+    def log(self, level: int, text: str, facility: str, *names: str) -> None:
+        """Handle a log line; librdkafka calls this on the thread that polls."""
+        # With debug=broker, librdkafka also logs the connections that it closes on purpose.
+        is_disconnect = facility == "FAIL" and logging.DEBUG < level < logging.ERROR
+        if is_disconnect:
+            self.disconnects += 1
+            self.last_disconnect_s = env.monotonic()
+        if level >= self._level and (self._is_shown or not is_disconnect):
+            self._logger.log(level, text, facility, *names)
+
+
+class OnlyLogged(DisconnectLog):
+    """A producer's logger, which also detects acknowledgements that cannot be trusted.
+
+    Attributes:
+        doubt: why the open transaction must not commit: it may lack records. A broker may reject
+            the first request for a partition that it does not know yet, and accept the second.
+            The client then reports the records of both as delivered.
+    """
+
+    def __init__(self, settings: dict[str, Any]) -> None:
+        super().__init__(settings)
+        self.doubt: TransactionAborted | None = None
+        contexts = settings.get("debug")
         settings["debug"] = f"{contexts},eos" if contexts else "eos"
 
     def log(self, level: int, text: str, facility: str, *names: str) -> None:
-        """Take a line; librdkafka calls this on the thread that polls."""
-        # With debug=broker, librdkafka also logs the connections that it closes on purpose.
-        is_disconnect = facility == "FAIL" and logging.DEBUG < level < logging.ERROR
-        self.disconnects += is_disconnect
+        """Handle a log line; librdkafka calls this on the thread that polls."""
         if facility == "IMPLICITACK":
             self.doubt = TransactionAborted(
                 "A broker accepted records but may have rejected earlier records for the same "
                 f"partition ({names[-1]}). The transaction is aborted and its input will be "
                 "reprocessed, so no data is lost."
             )
-        if level >= self._level and (self._is_shown or not is_disconnect):
-            self._logger.log(level, text, facility, *names)
+        super().log(level, text, facility, *names)
 
 
 _LOGGED = 6

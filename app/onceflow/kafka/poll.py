@@ -64,6 +64,7 @@ from onceflow.ids import Partition
 from onceflow.kafka.configuration import GroupProtocol, Settings
 from onceflow.kafka.errors import (
     Connection,
+    DisconnectLog,
     OffsetOutOfRange,
     classified,
     classify,
@@ -185,6 +186,7 @@ class PollThread:
         self._is_misplaced = False
         self.connection = Connection(config.get("error_cb"))
         self._settings = {**config, "error_cb": self.connection}
+        self._client_log = DisconnectLog(self._settings)
         self._commands = Commands()
         self._noted_s = float("-inf")
         self._thread: Thread | None = None
@@ -604,7 +606,8 @@ class PollThread:
         failure = classify(error, where)
         # A client reports most of these errors only once; a new one shows whether they last.
         self._needs_new_client |= isinstance(failure, ConfigError) and not failure.is_lasting
-        since_loss_s = env.monotonic() - max(self._session_lost_s, self.connection.last_s)
+        disconnected_s = max(self.connection.last_s, self._client_log.last_disconnect_s)
+        since_loss_s = env.monotonic() - max(self._session_lost_s, disconnected_s)
         if is_name_taken(error) and since_loss_s < _LATE_S_MAX:
             self._needs_new_client = True
             failure = Unreachable(
