@@ -374,6 +374,7 @@ class TopologyDriver:
             WorkerFailed: A real worker would have exited.
             TimeoutError: Processing took longer than `settle_s`.
         """
+        await self._process()  # Records that were fed together belong to one epoch.
         ending = self._runtime.ending
         ending.until = RunUntil.CLOSED
         job = asyncio.ensure_future(ending.reached())

@@ -126,7 +126,7 @@ async def test_a_branch_whose_epoch_kafka_committed_is_committed(tmp_path, path,
         await driver.feed("words", "next")
         await driver.settle()
     assert committed_rows(path) == [{"word": "of epoch 3"}, {"word": "next"}]
-    assert fenced[:2] == ["sinks.dead.0", "sinks.dead.1"]
+    assert sorted(fenced[:2]) == ["sinks.dead.0", "sinks.dead.1"]
 
 
 async def test_a_branch_that_no_marker_names_is_rolled_back_after_a_fence(tmp_path, path, fenced):
