@@ -205,10 +205,10 @@ class Cursor:
             return False
         if batch.belongs_to is not None:
             self.gate.strayed(batch)
+        elif batch.only and self.owner not in batch.only:
+            return True  # Even if it exhausted its retries before its version became a standby.
         elif self.owner in batch.given_up:
             self.gate.given_up(batch, self.owner)
-        elif batch.only and self.owner not in batch.only:
-            return True
         elif batch.run.untimed and batch.run.offsets[0] in batch.run.untimed:
             self.gate.untimed(batch, self.owner)
         else:

@@ -241,7 +241,7 @@ class Intake(EndsWithEpoch):
         """Give queued records of a partition to its agents, up to the first that has to wait."""
         while at.queue and self._may_go(at):
             run = at.queue.popleft().run
-            skipping = self.isolation.began(run)
+            skipping = self.isolation.began(run, self._excluded_agents(run))
             if len(readers := self.cursors(at.partition)) > 1:
                 lockstep.order(at.partition, readers)
                 if not (self.isolation.is_needed or self.strays.place_of(run) is not None):
@@ -325,12 +325,9 @@ class Intake(EndsWithEpoch):
                     subscribers = [each.owner for each in readers]
                     only = recipients(run, 0, subscribers, self.context.succession.lineage)
                     take_readers(run)
-            if left_out := self.context.succession.left_out.get(run.partition):
+            if excluded := self._excluded_agents(run):
                 owners = only or frozenset([each.owner for each in readers])
-                only = owners - left_out.get(run.offsets[0], set()) or NOBODY
-            if self.context.succession.is_silent and self.context.succession.plan.idle_agents:
-                owners = only or frozenset([each.owner for each in readers])
-                only = owners - self.context.succession.plan.idle_agents or NOBODY
+                only = owners - excluded or NOBODY
             given_up = policy.given_up(run.partition).get(Offset(run.offsets[0]), ())
             batch = Batch(run, self.gate.stamp, len(cursors), only, frozenset(given_up))
             batch.belongs_to = belongs_to
@@ -342,6 +339,14 @@ class Intake(EndsWithEpoch):
             self._began_s[id(run)] = env.monotonic()
             if not batch.readers_left:
                 self.account(run)
+
+    def _excluded_agents(self, run: Run) -> frozenset[str]:
+        """Return the agents that must not get the first record of a run because of an upgrade."""
+        succession = self.context.succession
+        excluded = frozenset(succession.plan.idle_agents if succession.is_silent else ())
+        if left_out := succession.left_out.get(run.partition):
+            return excluded.union(left_out.get(run.offsets[0], ()))
+        return excluded
 
     def _alike(self, run: Run) -> int:
         """Return how many records of a run, from the first on, go to the same agents."""

@@ -219,12 +219,15 @@ class Isolation:
             records = min(records, max(1, bisect_left(run.offsets, end_offset)))
         return records
 
-    def began(self, run: Run) -> list[Cursor]:
-        """End the epoch after records that are tried alone; return the cursors that skip them."""
+    def began(self, run: Run, excluded: frozenset[str]) -> list[Cursor]:
+        """End the epoch after records that are tried alone; return the cursors that skip them.
+
+        The ``excluded`` agents do not get the record, so their failed attempts no longer count.
+        """
         match self.plan:
             case TryAlone(partition, _) if partition == run.partition and self.inbox.is_open:
                 self.performed = True
-                skipping = self._endings(run) if len(run) == 1 else []
+                skipping = self._endings(run, excluded) if len(run) == 1 else []
                 if len(skipping) < len(self.cursors(partition)):
                     tried = self.policy.tried(partition, Offset(run.offsets[0]))
                     if tried is not None:
@@ -235,12 +238,12 @@ class Isolation:
             case _:
                 return []
 
-    def _endings(self, run: Run) -> list[Cursor]:
+    def _endings(self, run: Run, excluded: frozenset[str]) -> list[Cursor]:
         """End the record for agents that have no attempts left; return their cursors."""
         endings: dict[Cursor, Ending] = {}
         for cursor in self.cursors(run.partition):
             ending = self.policy.ending(run.partition, Offset(run.offsets[0]), cursor.owner)
-            if ending is not None:
+            if ending is not None and cursor.owner not in excluded:
                 endings[cursor] = ending
         given_up = [each.owner for each in endings if endings[each] is Ending.DEAD_LETTER]
         if given_up:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import orjson
 import pytest
 
+import onceflow
 from onceflow.decisions.succession import Role, Stage
 from onceflow.engine.clients.lineage import (
     Failure,
@@ -19,8 +20,10 @@ from onceflow.engine.clients.lineage import (
 from onceflow.engine.clients.succession import Begun, Succession, begun_note
 from onceflow.engine.records.dead_letters import NOBODY, READERS, addressed, recipients
 from onceflow.engine.runtime.left_out import lineage_of
+from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.ids import Partition
 from onceflow.kafka.records import Run
+from onceflow.testing import TopologyDriver
 
 ORDERS = Partition("orders", 0)
 
@@ -95,3 +98,26 @@ def test_the_dead_letters_of_a_retired_version_are_kept_in_notes_of_limited_size
     notes = dict(failure_notes("v1", failures))
     assert len(notes) == 3
     assert [*failures_in(notes)] == failures
+
+
+@pytest.mark.parametrize(("on_error", "attempts"), [("retry", 3), ("dead_letter", 1)])
+async def test_a_record_that_the_other_version_dead_lettered_is_not_dead_lettered_again(
+    tmp_path, on_error, attempts
+):
+    """The version becomes a standby between the record's last attempt and its dead letter."""
+    app, seen = onceflow.App("shop", topic_partitions=1, retries_max=2, retry_backoff_ms=1), []
+    out = app.topic("out")
+
+    @app.agent(app.topic("orders", value_type=int), name="book", on_error=on_error)
+    async def book(stream):
+        async for number in stream:
+            seen.append(number)
+            await out.send(value=number)
+            if len(seen) == attempts:
+                runtime_of(app).succession.left_out[ORDERS] = {0: {"book"}}
+            raise ValueError(len(seen))
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed("orders", 1)
+        await driver.settle()
+        assert (len(seen), driver.outputs("shop-dead-letter")) == (attempts, [])
