@@ -287,7 +287,13 @@ class TwoPhaseSink(Participant):
         self._database.call(_Request(effect))
 
     def delete_bookkeeping(self) -> bool:
-        self._database.call(_Request(self._tables.markers.clear))
+        markers = self._tables.markers
+
+        def effect() -> None:
+            for each in [each for each in markers if markers[each].raised is Standing.ACTIVE]:
+                del markers[each]
+
+        self._database.call(_Request(effect))
         return True
 
     def close(self) -> None:

@@ -201,7 +201,7 @@ class MySQL(Participant):
 
     def delete_bookkeeping(self) -> bool:
         scope, _, markers = self._now_open()
-        ours = f"scope = '{scope.scope}' AND participant = '{self.name}'"
+        ours = f"scope = '{scope.scope}' AND participant = '{self.name}' AND standing = 'active'"
         self._persist(lambda: self._side.change(f"DELETE FROM {markers} WHERE {ours}"))
         return True
 

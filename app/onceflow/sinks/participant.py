@@ -229,7 +229,8 @@ class Participant(ABC):
         """Delete the marker rows with this scope and sink name. Implementing this is optional.
 
         `onceflow upgrade finish` calls it for a version that has no workers and no prepared
-        transactions. It must not touch the rows that the sink has written.
+        transactions. It must not touch the rows that the sink has written. Keep the marker rows of
+        fenced workers, because a delayed request of such a worker must still fail.
 
         Returns:
             True if the rows are deleted. The default returns False.

@@ -230,7 +230,8 @@ class PostgreSQL(Participant):
         self._persist(attempt, again)
 
     def delete_bookkeeping(self) -> bool:
-        statement = f"DELETE FROM {self._markers} WHERE scope = %s AND participant = %s"
+        own = "scope = %s AND participant = %s"
+        statement = f"DELETE FROM {self._markers} WHERE {own} AND standing = 'active'"
         values = [self._now_open()[0].scope, self.name]
         self._persist(lambda: self._session.change(statement, values))
         return True

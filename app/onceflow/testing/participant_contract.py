@@ -22,10 +22,11 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final, Self, TypeVar
 
 from onceflow.errors import (
+    OnceflowError,
     ParticipantUnavailable,
     RowsRefused,
     SerializationError,
@@ -359,6 +360,18 @@ class _Raising:
                 _equal(worker.row() is None, is_deleted, "True must mean that the row is deleted")
             _equal(foreign.row() is None, False, "marker rows of other scopes must remain")
             _equal(system.visible(), [1, 2], "delete_bookkeeping() must keep the written rows")
+
+    def test_a_worker_stays_fenced_after_the_bookkeeping_is_deleted(
+        self, system: ForeignSystem
+    ) -> None:
+        with _Worker(system) as late:
+            with _Worker(system, incarnation="heir") as heir:
+                heir.sink.raise_marker(late.incarnation)
+                heir.sink.delete_bookkeeping()
+            with suppress(OnceflowError):
+                late.prepare(1, 1)
+        with _Worker(system, incarnation="reader") as reader:
+            _equal(reader.sink.branches(), [], "a fenced worker must not prepare a branch")
 
     def test_a_raise_comes_before_the_first_branch_too(self, system: ForeignSystem) -> None:
         with _Worker(system) as late, _Worker(system, incarnation="heir") as heir:
