@@ -255,12 +255,22 @@ class SuccessionWatch:
             Pending: an open transaction holds notes back.
         """
         async with self._looking:
-            if not self._has_ended:
-                await self._look()
+            if self._has_ended:
+                return
+            heard = self._succession.heard
+            try:
+                await self._look(heard)
+            except ConfigError:
+                # `upgrade finish` may have deleted the topics that only the previous role needed.
+                stored = role_in(await self._parts.positions.read_notes())
+                if stored.number <= heard.number:
+                    raise
+                self._ends = {}
+                await self._look(stored)
 
-    async def _look(self) -> None:
+    async def _look(self, role: Role) -> None:
         parts, succession = self._parts, self._succession
-        role, topics = succession.heard, [parts.positions.topic]
+        topics = [parts.positions.topic]
         # A plan needs the subscribed topics, which are known once partitions are assigned. If that
         # happens during this look, the other version's notes are read only by the next one.
         is_assigned = bool(self._claims)

@@ -12,7 +12,7 @@ from harness.awaiting import until
 from onceflow.decisions.succession import ALONE, Closed, Role, Stage, Windows
 from onceflow.engine.clients.succession import Succession, muted, role_note
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.errors import Unreachable
+from onceflow.errors import TopologyError, Unreachable
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
 
@@ -49,6 +49,28 @@ async def test_a_role_counts_once_the_other_version_was_looked_at(monkeypatch, s
     await watch.look()
     assert succession.heard == role
     assert len(looks) == 2
+
+
+async def test_a_worker_becomes_active_after_the_old_version_was_removed(monkeypatch):
+    runtime = runtime_of(onceflow.App("shop-v2"))
+    watch, succession = runtime.succession_watch, runtime.succession
+    stored = succession.heard = succession.role = Role(Stage.READY, "shop", 4)
+
+    async def end_offsets(partitions):
+        if Partition("shop-onceflow-positions", 0) in partitions:
+            raise TopologyError("the topic does not exist")
+        return dict.fromkeys(partitions, 7)
+
+    async def read_notes():
+        return dict([role_note(stored)])
+
+    runtime.clients._admin = SimpleNamespace(end_offsets=end_offsets)
+    monkeypatch.setattr(runtime.positions, "read_notes", read_notes)
+    with pytest.raises(TopologyError):
+        await watch.look()
+    stored = Role(Stage.SPEAKS, "shop", 5)
+    await watch.look()
+    assert succession.heard == stored
 
 
 def test_a_silent_version_closes_nothing_until_it_knows_what_was_told():
