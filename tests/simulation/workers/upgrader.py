@@ -11,7 +11,7 @@ from typing import Any
 from onceflow.decisions.succession import Stage
 from onceflow.engine.clients.context import dead_letter_topic
 from onceflow.engine.runtime.runtime import Runtime, runtime_of
-from onceflow.errors import OnceflowError
+from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.kafka.offsets import Pending
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over, roll_back
 from onceflow.operate.upgrade.finish import FinishOptions, finish, plan_finish
@@ -25,6 +25,7 @@ from simulation.workers import inputs
 from simulation.workers.ledger import Ledger
 from simulation.workers.model import WRITES, Action, AimedFault, Operation, Side, Sink, Version
 from simulation.workers.oracle_upgrade import UpgradeChecker
+from simulation.workers.plan import JOIN_SOURCES
 from simulation.workers.program import Program
 from simulation.workers.versions import app_id, owner_of
 
@@ -241,7 +242,15 @@ class Upgrader:
         options = CutoverOptions(wait_s=WAIT_S)
 
         async def command(runtime: Runtime) -> None:
-            await switch(runtime, options, self._say)
+            try:
+                await switch(runtime, options, self._say)
+            except DataAtRisk as error:
+                # Timing decides the order of a join's pairs, and thus of a list built from them.
+                has_join = any(agent.source in JOIN_SOURCES for agent in self._plan.agents)
+                causes = str(error).splitlines()[:-1]
+                if not (has_join and all("from several topics" in each for each in causes)):
+                    raise
+                await switch(runtime, CutoverOptions(wait_s=WAIT_S, accept=True), self._say)
 
         self._repeat(operation, command)
         if self._ledger.active is not target and not self._simulation.problems:
