@@ -34,7 +34,7 @@ SEEDS ?=
 
 # Where programs that tests need are unpacked, if this machine lacks them.
 export PATH := $(PATH):$(HOME)/.cache/onceflow/programs/bin
-PREREQUISITES = PYTHONPATH=tests $(BIN)/python -m harness.prerequisites
+PREREQUISITES = PYTHONPATH=tests $(BIN)/python -m harness.programs.prerequisites
 
 .PHONY: help setup develop programs long-programs maven lint check test-fast test long run faults sim \
 	nexmark bench bench-consensus docs reference clean

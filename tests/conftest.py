@@ -11,7 +11,7 @@ import pytest
 import pytest_timeout
 from hypothesis import HealthCheck, settings
 
-from harness.prerequisites import search_path
+from harness.programs.prerequisites import search_path
 from harness.sampling import SAMPLE_EXAMPLES
 
 TEARDOWN_S = 300
@@ -35,13 +35,13 @@ settings.load_profile("onceflow")
 os.environ["PATH"] = search_path()
 
 pytest_plugins = [
-    "harness.kafka",
-    "harness.mariadb_place",
-    "harness.mariadb_server",
-    "harness.postgres_server",
-    "harness.prometheus_server",
-    "harness.schema_registry",
-    "harness.standing_still",
+    "harness.kafka.cluster",
+    "harness.databases.mariadb_database",
+    "harness.databases.mariadb_server",
+    "harness.databases.postgres_server",
+    "harness.monitoring.prometheus_server",
+    "harness.schemas.registry_server",
+    "harness.stall_watchdog",
     "harness.tiers",
 ]
 

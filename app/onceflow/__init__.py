@@ -37,7 +37,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from onceflow.former import FormerModules
+from onceflow.legacy_imports import FormerModules
 
 if TYPE_CHECKING:
     from onceflow.columns.batch import RecordBatch

@@ -66,7 +66,8 @@ HTTP_START_S_MAX = 10.0
 """Bound on starting and stopping the status server; both take milliseconds."""
 
 JAVA_VERSION_MIN = 17
-"""Kafka 4 brokers need Java 17. Source: https://kafka.apache.org/43/getting-started/compatibility/"""
+"""Kafka 4 brokers need Java 17. Source: https://kafka.apache.org/43/getting-started/compatibility/
+"""
 
 MAVEN_S = 900
 """Seconds that Maven may take to fetch a local Kafka's 44 MB; a slow network needs minutes."""

@@ -34,10 +34,10 @@ from pydantic import (
     model_validator,
 )
 
-from onceflow.decisions.crash_points import CrashAt, crash_at
+from onceflow.decisions.commit.crash_points import CrashAt, crash_at
 from onceflow.errors import ConfigError
 from onceflow.limits import WORKER_PROCESSES_MAX
-from onceflow.texts import read_span_ms
+from onceflow.safe_text import read_span_ms
 
 ENVIRONMENT_PREFIX = "ONCEFLOW_"
 FILE_VARIABLE = "ONCEFLOW_FILE"
@@ -658,7 +658,7 @@ def _read_file(file: Path | None) -> dict[str, object]:
     if file is None:
         return {}
     # Its package holds the replicated group, which most commands never need.
-    from onceflow_consensus.texts import text_of  # noqa: PLC0415
+    from onceflow_consensus.text_decoding import text_of  # noqa: PLC0415
 
     try:
         return tomllib.loads(text_of(file.read_bytes()))

@@ -30,7 +30,7 @@ from bench.contestants import LATENCY_OF, Job
 from bench.places import RunFailed
 from bench.process import ContestantProcess
 from bench.topics import WARNINGS, drop_topics, make_topics
-from harness.proxy import KafkaProxy
+from harness.kafka.proxy import KafkaProxy
 from onceflow.localkafka import LocalKafka
 
 IN_FLIGHT = 5

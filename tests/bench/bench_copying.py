@@ -33,8 +33,8 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from bench.ten_columns import COLUMNS, rows_of
-from harness.postgres_server import PostgresServer
-from harness.server_process import family
+from harness.databases.postgres_server import PostgresServer
+from harness.databases.server_process import family
 from onceflow.localkafka import LocalKafka
 
 CHUNK = 10_000

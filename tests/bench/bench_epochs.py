@@ -30,7 +30,7 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from bench.ten_columns import COLUMNS, rows_of
-from harness.postgres_server import PostgresServer
+from harness.databases.postgres_server import PostgresServer
 from onceflow.localkafka import LocalKafka
 
 PARTITIONS = 4

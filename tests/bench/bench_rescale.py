@@ -25,7 +25,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from bench.load import fill
 from bench.topics import make_topics
 from onceflow.ids import Partition
-from onceflow.kafka.changelog import read_to_end
+from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partition_for, partitions_for
 from onceflow.localkafka import LocalKafka

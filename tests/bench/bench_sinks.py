@@ -23,7 +23,7 @@ import psycopg
 import pyarrow as pa
 
 from bench.ten_columns import COLUMNS, rows_of
-from harness.postgres_server import PostgresPlace, PostgresServer
+from harness.databases.postgres_server import PostgresPlace, PostgresServer
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.sinks import PostgreSQL
 

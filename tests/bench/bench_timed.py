@@ -25,13 +25,13 @@ from typing import Any
 
 import onceflow
 from onceflow.columns import sessions
-from onceflow.columns.rows import Kind, window_prefix
-from onceflow.decisions.spans import Span, TimedRow
+from onceflow.columns.aggregate_rows import Kind, window_prefix
+from onceflow.decisions.event_time.timer_index import Span, TimedRow
 from onceflow.ids import Partition
 from onceflow.kafka.offsets import Committed
 from onceflow.kafka.records import Run
 from onceflow.state.keys import to_changelog
-from onceflow.state.timed_rows import ALARM_OF_ANY, ROWS_FROM, alarm_key, pack
+from onceflow.state.timer_rows import ALARM_OF_ANY, ROWS_FROM, alarm_key, pack
 from onceflow.testing import TopologyDriver
 from onceflow.testing.memory_clients import Entry, MemoryLog
 

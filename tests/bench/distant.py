@@ -10,8 +10,8 @@ import sys
 from contextlib import contextmanager
 
 from bench.places import TESTS, RunFailed
-from harness.kafka_wire import WITH_ADDRESSES, Api
-from harness.proxy import KafkaProxy
+from harness.kafka.proxy import KafkaProxy
+from harness.kafka.wire_format import WITH_ADDRESSES, Api
 
 
 @contextmanager

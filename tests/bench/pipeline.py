@@ -16,9 +16,9 @@ from bench.places import TESTS, NotRun, RunFailed
 from bench.process import ContestantProcess
 from bench.topics import drop_topics, make_topics
 from bench.watch import Progress, watch
-from harness.postgres_server import PostgresServer
-from harness.prerequisites import find
-from harness.topics import produce
+from harness.databases.postgres_server import PostgresServer
+from harness.kafka.topics import produce
+from harness.programs.prerequisites import find
 from shop_check.judge import judged, records_of
 
 SHOP = TESTS.parent / "examples" / "shop"

@@ -8,7 +8,7 @@ import subprocess
 import time
 
 from bench.places import RunFailed
-from onceflow.localkafka.guard import Tie, guarded
+from onceflow.localkafka.child_process import Tie, guarded
 
 START_S = 30.0
 STOP_S = 45.0

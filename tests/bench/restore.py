@@ -23,7 +23,7 @@ from bench.load import fill
 from bench.places import RunFailed
 from bench.topics import PARTITIONS, make_topics, read_columns
 from bench.watch import LOOK_S, CommittedOffsets, ProcessTree
-from onceflow.localkafka.plan import free_ports
+from onceflow.localkafka.cluster_config import free_ports
 
 RECORDS = 5_000_000
 CLAIM_S = 60.0

@@ -25,7 +25,7 @@ from bench.topics import ends_of, make_topics, partitions_of, read_columns
 from bench.watch import CommittedOffsets, wait_idle, watch
 from onceflow.engine.clients.context import wall_ms
 from onceflow.state.keys import GRACE_KEY, from_changelog, split_window_key
-from onceflow.state.timed_rows import ROWS_FROM, unpack
+from onceflow.state.timer_rows import ROWS_FROM, unpack
 
 WARM_SHARE = 0.2
 RESTORED_PER_S = 50_000

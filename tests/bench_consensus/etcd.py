@@ -20,7 +20,7 @@ from dataclasses import dataclass
 
 from bench.places import RunFailed
 from bench.process import ContestantProcess
-from onceflow.localkafka.plan import free_ports
+from onceflow.localkafka.cluster_config import free_ports
 
 START_S = 30.0
 QUOTA_BYTES = 8 << 30

@@ -16,7 +16,7 @@ from pathlib import Path
 import uvloop
 
 from bench_consensus.processes import ProcessGroup
-from harness.consensus_members import put
+from harness.consensus.in_process_cluster import put
 from onceflow_consensus.transport.codec import GetStatus
 
 

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from bench.places import RunFailed
 from bench_consensus.measure import KEY, VALUE
 from bench_consensus.processes import ProcessGroup
-from harness.consensus_members import get, put
+from harness.consensus.in_process_cluster import get, put
 from onceflow_consensus.kv import Found, Written, decode_response
 from onceflow_consensus.transport.codec import Consistency, GetStatus
 

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 import uvloop
 
 from bench_consensus.processes import ProcessGroup
-from harness.consensus_members import get, put
+from harness.consensus.in_process_cluster import get, put
 from onceflow_consensus.transport.codec import Consistency, GetStatus
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from bench.places import RunFailed
 from bench_consensus.etcd import EtcdGroup
 from bench_consensus.group import key_of, lost_of, running, settle, write_keys
 from bench_consensus.measure import VALUE
-from harness.consensus_members import put
+from harness.consensus.in_process_cluster import put
 from onceflow_consensus.errors import GroupUnreachable
 
 RETRY_S = 0.005

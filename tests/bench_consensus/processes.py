@@ -8,8 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from harness.consensus_members import CLUSTER
-from onceflow.localkafka.plan import free_ports
+from harness.consensus.in_process_cluster import CLUSTER
+from onceflow.localkafka.cluster_config import free_ports
 from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.transport.addresses import Address
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench.places import TESTS, NotRun
-from harness.debian_packages import NotObtained, libraries, unpacked
+from harness.programs.debian_packages import NotObtained, libraries, unpacked
 
 CACHE = TESTS.parent / ".cache" / "bench-consensus"
 PACKAGES = ("etcd-server", "nghttp2-client")

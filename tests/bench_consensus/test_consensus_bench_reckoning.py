@@ -23,7 +23,7 @@ from bench_consensus.reckoning import (
 )
 from bench_consensus.rounds import Size, once, run, turns
 from bench_consensus.usage import Meter, disk_mb, rss_mb
-from harness import debian_packages
+from harness.programs import debian_packages
 
 RESULT = """finished in 568.12ms, 880.09 req/s, 81.54KB/s
 requests: 500 total, 500 started, 500 done, 499 succeeded, 1 failed, 0 errored, 0 timeout

@@ -45,7 +45,7 @@ class Module:
 
     @property
     def room(self) -> str:
-        """The part of the package below its top: ``engine`` of ``onceflow.engine.records.gate``."""
+        """The subpackage: ``engine`` for ``onceflow.engine.execution.gate``."""
         return self.name.split(".")[1] if "." in self.name else ""
 
 

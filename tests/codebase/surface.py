@@ -27,12 +27,12 @@ from typer.main import get_command
 import onceflow
 from codebase.sources import ROOT, production
 from onceflow import cli, errors
-from onceflow.former import present_names
+from onceflow.legacy_imports import present_names
 from onceflow.observe.catalogue import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
-from onceflow.observe.events import LogEvent
 from onceflow.observe.health import Reason
-from onceflow.observe.member import MemberReason
-from onceflow.observe.statistics import STATISTICS_CATALOGUE
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.node_monitoring import MemberReason
+from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
 from onceflow.settings import Settings
 
 if TYPE_CHECKING:

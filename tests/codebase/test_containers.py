@@ -22,7 +22,7 @@ from typer.main import get_command
 from codebase.sources import ROOT, expect_none, production
 from onceflow import cli
 from onceflow.cli.meta_options import parse_member
-from onceflow.localkafka.plan import Node, server_properties
+from onceflow.localkafka.cluster_config import Node, server_properties
 from onceflow.settings import BROKER_VARIABLE, Settings
 
 DOCKER = ROOT / "docker"

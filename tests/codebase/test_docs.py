@@ -6,9 +6,9 @@ import re
 
 import onceflow
 from codebase.sources import ROOT, expect_none, production
-from onceflow.engine.records.dead_letters import HEADERS
+from onceflow.engine.failures.dead_letters import HEADERS
 from onceflow.observe.catalogue import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.settings import Settings
 
 GUIDES = ROOT / "app" / "docs"

@@ -26,9 +26,9 @@ NOT_FOR_A_RECORD = {
 }
 
 COMMITTING = (
-    "onceflow.engine.clients.succession",
+    "onceflow.engine.clients.upgrade_role",
     "onceflow.engine.commit.",
-    "onceflow.engine.stores.seal",
+    "onceflow.engine.stores.epoch_seal",
 )
 """Modules that write what the commit itself adds, or wrap the producer."""
 
@@ -69,7 +69,7 @@ def test_a_record_gets_a_table_partition_for_writing_only_by_admission():
         for function in functions(module)
         if "parts[batch." in (code := ast.unparse(function.node)).replace("record.batch", "batch")
         and "admit_effect(" not in code
-        and module.name != "onceflow.engine.tables.earlier"  # fills a new table at a takeover
+        and module.name != "onceflow.engine.tasks.table_backfill"  # fills a new table at a takeover
     ]
     expect_none(found)
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from codebase.sources import ROOT, expect_none
-from harness.command_line import refusal
+from harness.commands.command_line import refusal
 from onceflow.settings import Settings
 
 if TYPE_CHECKING:

@@ -21,8 +21,8 @@ from typer.main import get_command
 from codebase.sources import ROOT, expect_none, production
 from codebase.surface import commands
 from onceflow import cli
-from onceflow.http import questions
-from onceflow.http.protection import ROWS_PATH
+from onceflow.http import query_api
+from onceflow.http.access_control import ROWS_PATH
 
 JSON_OUTPUT, HTTP_API = "json-output.md", "http-api.md"
 
@@ -188,7 +188,7 @@ def test_every_path_is_described():
 
 def test_every_query_parameter_is_described():
     listed = words_in_code(first_column(sections(HTTP_API)["Query parameters"], "Parameter"))
-    assert listed == questions._READERS.keys() - {"owner", "encoded", "equal_to"}
+    assert listed == query_api._READERS.keys() - {"owner", "encoded", "equal_to"}
 
 
 def test_every_status_of_a_failed_query_is_described():

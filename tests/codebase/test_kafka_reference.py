@@ -5,17 +5,17 @@ from __future__ import annotations
 import re
 
 from codebase.sources import ROOT, expect_none
-from onceflow.decisions.grace import LATE_TABLE_HEADER, LATE_WINDOWS_HEADER
-from onceflow.engine.clients import context, topics
-from onceflow.engine.clients.positions import POSITIONS_PLAN
-from onceflow.engine.records.caused_times import EVENT_TIME
-from onceflow.engine.records.dead_letters import HEADERS
-from onceflow.engine.records.event import DELIVERY_HEADER
+from onceflow.decisions.event_time.grace_period import LATE_TABLE_HEADER, LATE_WINDOWS_HEADER
+from onceflow.engine.clients import context, topic_creation
+from onceflow.engine.clients.offset_backup import POSITIONS_PLAN
+from onceflow.engine.execution.event import DELIVERY_HEADER
+from onceflow.engine.execution.timestamp_propagation import EVENT_TIME
+from onceflow.engine.failures.dead_letters import HEADERS
 from onceflow.ids import LEADER_SUFFIX
 from onceflow.kafka import configuration
 from onceflow.kafka.features import Feature
-from onceflow.operate.dead_letters import notes_topic
-from onceflow.operate.dead_letters_replay import REPLAY_HEADER
+from onceflow.operate.dlq.dead_letters import notes_topic
+from onceflow.operate.dlq.redrive import REPLAY_HEADER
 
 PAGE = (ROOT / "app" / "docs" / "reference" / "kafka.md").read_text("utf-8")
 DEFAULTS, _, RESERVED = PAGE.partition("\n## librdkafka defaults")[2].partition("\n### Reserved")
@@ -28,19 +28,19 @@ def test_internal_topics_are_listed_with_their_settings():
         notes_topic(dead_letters),
         context.positions_topic("<app>"),
         context.moments_topic("<app>"),
-        topics.outbox_topic("<app>", "<sink>"),
+        topic_creation.outbox_topic("<app>", "<sink>"),
         f"<app>{LEADER_SUFFIX}",
-        f"<app>-<join>{topics.PAIRS_SUFFIX}",
-        f"<app>-<table>{topics.ROWS_SUFFIX}",
-        f"<app>-<topic>-<name>{topics.REPARTITION_SUFFIX}",
+        f"<app>-<join>{topic_creation.PAIRS_SUFFIX}",
+        f"<app>-<table>{topic_creation.ROWS_SUFFIX}",
+        f"<app>-<topic>-<name>{topic_creation.REPARTITION_SUFFIX}",
     ]
     settings = [
         f"{name}={value}"
-        for config in (topics.OUTBOX_CONFIG, POSITIONS_PLAN.config)
+        for config in (topic_creation.OUTBOX_CONFIG, POSITIONS_PLAN.config)
         for name, value in config.items()
     ]
     expect_none(each for each in (*names, *settings) if f"`{each}`" not in PAGE)
-    expect_none(name for name in topics.REPARTITION_CONFIG if f"`{name}" not in PAGE)
+    expect_none(name for name in topic_creation.REPARTITION_CONFIG if f"`{name}" not in PAGE)
 
 
 def test_record_headers_are_listed():

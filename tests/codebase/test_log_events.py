@@ -6,7 +6,7 @@ import ast
 from typing import TYPE_CHECKING, NamedTuple
 
 from codebase.sources import Module, dotted, expect_none, nodes, parse, production
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -12,7 +12,7 @@ import subprocess
 import pytest
 
 from codebase.sources import ROOT, expect_none
-from harness.observability import (
+from harness.monitoring.dashboards import (
     DASHBOARDS,
     RULE_FILES,
     TEST_FILES,
@@ -24,7 +24,7 @@ from harness.observability import (
     selectors,
 )
 from onceflow.observe.catalogue import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE, MetricKind
-from onceflow.observe.statistics import STATISTICS_CATALOGUE
+from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
 
 CATALOGUES = (CATALOGUE, AUDIT_CATALOGUE, MEMBER_CATALOGUE, STATISTICS_CATALOGUE)
 SPECS = {spec.name: spec for catalogue in CATALOGUES for spec in catalogue}

@@ -11,13 +11,13 @@ import pytest
 
 from codebase.sources import ROOT, expect_none
 from codebase.test_log_events import every_line
-from harness.command_line import commands
+from harness.commands.command_line import commands
 from onceflow import errors
 from onceflow.observe.catalogue import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
-from onceflow.observe.events import LogEvent
-from onceflow.observe.statistics import STATISTICS_CATALOGUE
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
 from onceflow.settings import Settings
-from onceflow.supervisor.policy import REACTIONS
+from onceflow.supervisor.restart_policy import REACTIONS
 from reference.log_events import described
 from reference.markdown import inline, sections, table, with_code
 from reference.registry import DOCS, GENERATORS, generated

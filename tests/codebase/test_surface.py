@@ -9,7 +9,7 @@ from codebase.allowances import CHANGED_SURFACE
 from codebase.sources import expect_none, production
 from codebase.surface import KEPT, Surface, surface, written
 from corpus.catalogue import RELEASES
-from onceflow.former import present_names
+from onceflow.legacy_imports import present_names
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -14,9 +14,9 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
-from harness.kafka_contract import QUIET_S, TIMEOUT_S, contract, failure, result, wait_until
+from harness.kafka.contract import QUIET_S, TIMEOUT_S, contract, failure, result, wait_until
 from onceflow.environment import env
-from onceflow.kafka.queries import operation_names
+from onceflow.kafka.blocking_requests import operation_names
 
 
 def description(broker, topic):

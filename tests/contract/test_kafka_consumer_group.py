@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from confluent_kafka import OFFSET_INVALID, TopicPartition
 
-from harness.kafka_contract import (
+from harness.kafka.contract import (
     QUIET_S,
     TIMEOUT_S,
     both_protocols,
@@ -17,10 +17,10 @@ from harness.kafka_contract import (
     wait_until,
 )
 from onceflow.environment import env
+from onceflow.kafka.blocking_requests import OFFSETS
 from onceflow.kafka.configuration import GroupProtocol
 from onceflow.kafka.errors import is_name_held, is_name_taken
 from onceflow.kafka.membership import IDLE_S, IdleMember
-from onceflow.kafka.queries import OFFSETS
 
 CLASSIC, CONSUMER = GroupProtocol.CLASSIC, GroupProtocol.CONSUMER
 

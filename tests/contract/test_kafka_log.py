@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, TIMESTAMP_CREATE_TIME, TopicPartition
 
-from harness.kafka_contract import (
+from harness.kafka.contract import (
     QUIET_S,
     STEP_S,
     TIMEOUT_S,
@@ -21,7 +21,7 @@ from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.kafka import statistics
 from onceflow.kafka.partitioner import partition_for
-from onceflow.kafka.poll import let_deliver, seek
+from onceflow.kafka.poll_thread import let_deliver, seek
 from onceflow.simulation.kafka import Fate
 
 EOF = "_PARTITION_EOF"

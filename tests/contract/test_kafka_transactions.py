@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from confluent_kafka import OFFSET_INVALID, TopicPartition
 
-from harness.kafka_contract import (
+from harness.kafka.contract import (
     QUIET_S,
     TIMEOUT_S,
     contract,

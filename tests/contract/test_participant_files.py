@@ -5,7 +5,7 @@ from __future__ import annotations
 import pyarrow.parquet as pq
 import pytest
 
-from harness.files_sink import SCOPE, visible_files, visible_rows
+from harness.sinks.files_sink import SCOPE, visible_files, visible_rows
 from onceflow.sinks import Files
 from onceflow.testing.participant_contract import ForeignSystem, ParticipantContract
 

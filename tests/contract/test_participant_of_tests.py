@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from harness.sqlite_participant import SqliteParticipant, committed_rows
+from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows
 from onceflow.sinks.gid import Scope
 from onceflow.testing.participant_contract import ForeignSystem, ParticipantContract
 

@@ -27,9 +27,9 @@ import psycopg
 import pyarrow as pa
 import pytest
 
-from harness.files_sink import visible_files
-from onceflow.columns.parquetrows import rows_of_columns
-from onceflow.engine.records.row_codec import RowCodec
+from harness.sinks.files_sink import visible_files
+from onceflow.columns.parquet_encoding import rows_of_columns
+from onceflow.engine.serde.sink_row_codec import RowCodec
 from onceflow.errors import RowsRefused, SerializationError
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import COLUMNAR_ROWS_MIN

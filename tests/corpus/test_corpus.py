@@ -13,7 +13,7 @@ import pytest
 from corpus.catalogue import RELEASES, programs
 from corpus.intended import INTENDED, Comparison
 from corpus.results import Job, Part, differences, load
-from harness.releases import REPOSITORY, python_path, unpack_release
+from harness.releases.checkouts import REPOSITORY, python_path, unpack_release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from harness.healing import heal
-from harness.prerequisites import without
-from harness.proxy import KafkaProxy
-from harness.sink_run import through
-from harness.topic_store import TopicRun
+from harness.kafka.health import heal
+from harness.kafka.proxy import KafkaProxy
+from harness.programs.prerequisites import without
+from harness.sinks.fault_run import through
+from harness.sinks.topic_contents import TopicRun
 from onceflow.errors import ConfigError
 from onceflow.localkafka import LocalKafka
 

@@ -12,9 +12,9 @@ from itertools import cycle, islice
 
 import pytest
 
-from harness.healing import heal, is_in_sync
-from harness.loaded_run import LoadedRun
-from harness.prerequisites import without
+from harness.kafka.health import heal, is_in_sync
+from harness.programs.prerequisites import without
+from harness.workers.loaded_run import LoadedRun
 from onceflow.errors import ConfigError
 from onceflow.localkafka import LocalKafka
 

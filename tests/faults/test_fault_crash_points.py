@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from onceflow.decisions.crash_points import CrashPoint
+from onceflow.decisions.commit.crash_points import CrashPoint
 
 pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long]
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from harness.mariadb_place import MariadbPlace
-from harness.mysql_server import MysqlServer
-from harness.pgbouncer import PgBouncer
-from harness.sink_run import SinkRun
-from harness.sink_stores import MariadbStore, PostgresOutbox, PostgresStore
-from onceflow.decisions.crash_points import CrashPoint
+from harness.databases.mariadb_database import MariadbPlace
+from harness.databases.mysql_server import MysqlServer
+from harness.databases.pgbouncer import PgBouncer
+from harness.sinks.fault_run import SinkRun
+from harness.sinks.sink_contents import MariadbStore, PostgresOutbox, PostgresStore
+from onceflow.decisions.commit.crash_points import CrashPoint
 
 pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long]
 

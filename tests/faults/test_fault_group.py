@@ -11,9 +11,9 @@ import random
 
 import pytest
 
-from harness.history import Recorder
-from harness.links import LinkState
-from harness.meta_group import meta_group
+from harness.consensus.history import Recorder
+from harness.consensus.links import LinkState
+from harness.consensus.process_cluster import meta_group
 from onceflow_consensus.transport.codec import CODECS
 
 pytestmark = [pytest.mark.faults, pytest.mark.long]

@@ -10,8 +10,8 @@ import time
 
 import pytest
 
-from harness.fault_rules import Fault
-from harness.kafka_wire import Api
+from harness.kafka.fault_rules import Fault
+from harness.kafka.wire_format import Api
 
 pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long]
 

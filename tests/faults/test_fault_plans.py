@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from harness.sink_faults import FAULTS
-from harness.sink_plan import KINDS_OF_SINKS, make_sink_plan
+from harness.sinks.fault_plan import KINDS_OF_SINKS, make_sink_plan
+from harness.sinks.faults import FAULTS
 
 
 def kinds_of(faults):

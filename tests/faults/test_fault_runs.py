@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from harness.fault_rules import Fault
-from harness.kafka_wire import Api
-from harness.proxy import KafkaProxy
-from harness.sink_run import SinkRun, through
-from harness.sink_stores import FilesStore, MariadbStore, PostgresStore
-from harness.topic_store import TopicRun
-from onceflow.decisions.crash_points import CrashPoint
+from harness.kafka.fault_rules import Fault
+from harness.kafka.proxy import KafkaProxy
+from harness.kafka.wire_format import Api
+from harness.sinks.fault_run import SinkRun, through
+from harness.sinks.sink_contents import FilesStore, MariadbStore, PostgresStore
+from harness.sinks.topic_contents import TopicRun
+from onceflow.decisions.commit.crash_points import CrashPoint
 
 pytestmark = [pytest.mark.faults, pytest.mark.kafka]
 

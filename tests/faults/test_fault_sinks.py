@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import pytest
 
-from harness.postgres_server import PostgresPlace
-from harness.sink_run import SinkRun
-from harness.sink_stores import PostgresStore, SqliteStore
-from onceflow.decisions.crash_points import CrashPoint
+from harness.databases.postgres_server import PostgresPlace
+from harness.sinks.fault_run import SinkRun
+from harness.sinks.sink_contents import PostgresStore, SqliteStore
+from onceflow.decisions.commit.crash_points import CrashPoint
 
 pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long]
 

@@ -11,16 +11,16 @@ from contextlib import ExitStack
 
 import pytest
 
-from harness.fault_rules import Fault
-from harness.kafka_wire import Api
+from harness.databases.mariadb_database import MariadbPlace
+from harness.databases.postgres_server import PostgresPlace
+from harness.databases.statement_proxy import MariadbWire, PostgresWire, StatementProxy
+from harness.kafka.fault_rules import Fault
+from harness.kafka.proxy import KafkaProxy
+from harness.kafka.wire_format import Api
 from harness.loop_thread import LoopThread
-from harness.mariadb_place import MariadbPlace
-from harness.postgres_server import PostgresPlace
-from harness.proxy import KafkaProxy
-from harness.sink_run import SinkRun
-from harness.sink_stores import MariadbStore, PostgresStore
-from harness.statement_proxy import MariadbWire, PostgresWire, StatementProxy
-from onceflow.decisions.crash_points import CrashPoint
+from harness.sinks.fault_run import SinkRun
+from harness.sinks.sink_contents import MariadbStore, PostgresStore
+from onceflow.decisions.commit.crash_points import CrashPoint
 
 pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long]
 

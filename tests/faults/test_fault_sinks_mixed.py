@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from harness.sink_run import SinkRun
-from harness.sink_stores import FilesStore, MariadbStore
-from onceflow.decisions.crash_points import CrashPoint
+from harness.sinks.fault_run import SinkRun
+from harness.sinks.sink_contents import FilesStore, MariadbStore
+from onceflow.decisions.commit.crash_points import CrashPoint
 
 pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long]
 

@@ -11,19 +11,19 @@ from dataclasses import asdict
 
 import pytest
 
-from harness.mariadb_place import MariadbPlace
-from harness.postgres_server import PostgresPlace
-from harness.sink_faults import lasting
-from harness.sink_plan import DATABASES, make_sink_plan
-from harness.sink_stores import (
+from harness.databases.mariadb_database import MariadbPlace
+from harness.databases.postgres_server import PostgresPlace
+from harness.sinks.fault_plan import DATABASES, make_sink_plan
+from harness.sinks.faults import lasting
+from harness.sinks.proxied_run import SystemsRun
+from harness.sinks.sink_contents import (
     FilesStore,
     MariadbStore,
     PostgresOutbox,
     PostgresStore,
     SqliteOutbox,
 )
-from harness.systems_run import SystemsRun
-from harness.topic_store import TopicStore
+from harness.sinks.topic_contents import TopicStore
 
 pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long]
 

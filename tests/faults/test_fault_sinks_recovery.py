@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import pytest
 
-from harness.fault_rules import Fault
-from harness.kafka_wire import Api
-from harness.sink_stores import FilesStore, PostgresStore
-from harness.systems_run import SystemsRun
-from onceflow.decisions.crash_points import CrashPoint
+from harness.kafka.fault_rules import Fault
+from harness.kafka.wire_format import Api
+from harness.sinks.proxied_run import SystemsRun
+from harness.sinks.sink_contents import FilesStore, PostgresStore
+from onceflow.decisions.commit.crash_points import CrashPoint
 
 pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long]
 

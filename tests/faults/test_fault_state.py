@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from harness.topic_store import TABLES, Traces
-from harness.topics import records_of
+from harness.kafka.topics import records_of
+from harness.sinks.topic_contents import TABLES, Traces
 from harness.waiting import until
 from onceflow.state.database import MemoryBudget
 from onceflow.state.task_store import TaskStore

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from harness.releases import python_path, unpack_release
+from harness.releases.checkouts import python_path, unpack_release
 
 pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long]
 
@@ -21,7 +21,7 @@ PROGRAM = """
 import runpy, sys
 import onceflow
 assert onceflow.__file__.startswith({place!r}), onceflow.__file__
-sys.argv[1:1] = "-A", "harness.sinkapp"
+sys.argv[1:1] = "-A", "harness.sinks.fault_app"
 runpy.run_module("faust", run_name="__main__", alter_sys=True)
 """
 

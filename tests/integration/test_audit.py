@@ -7,20 +7,20 @@ import time
 
 import pytest
 
-from harness.operated_app import WorkedApp, operated_in
+from harness.commands.operated_app import WorkedApp, operated_in
 from harness.waiting import until
-from harness.warm import run_script, script
-from onceflow.decisions.moments import decode
-from onceflow.demo import sabotage
+from harness.workers.fork_server import run_script, script
+from onceflow.decisions.replay_checkpoints import decode
+from onceflow.demo import fault_injection
 from onceflow.demo.names import PARTITIONS
 from onceflow.kafka.partitioner import partition_for
-from onceflow.operate import rescale_rows
+from onceflow.operate.rescale import row_migration
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long]
 
 SOURCE = """
     import faust
-    from onceflow.demo.sabotage import Breakage, break_agent
+    from onceflow.demo.fault_injection import Breakage, break_agent
 
     class Order(faust.Record, include_metadata=False):
         id: int
@@ -149,8 +149,8 @@ def test_an_audit_finds_rows_that_a_rescale_has_misplaced(new_shop, monkeypatch)
         shop.wait_processed()
         assert worker.stop() == 0
         if shop is broken:
-            monkeypatch.setattr(rescale_rows, "partitions_for", rescale_rows.partitions_for)
-            sabotage.misplace()
+            monkeypatch.setattr(row_migration, "partitions_for", row_migration.partitions_for)
+            fault_injection.misplace()
         grown = f"{shop.source}={count}"
         shop.document("rescale", "APP", grown, "--producers-stopped", "--execute")
         shop.start()

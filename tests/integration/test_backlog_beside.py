@@ -6,7 +6,7 @@ import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.app_workers import Program
+from harness.workers.app_workers import Program
 
 pytestmark = [pytest.mark.kafka]
 

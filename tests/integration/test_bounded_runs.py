@@ -9,8 +9,8 @@ from collections import Counter
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.app_workers import Program
-from harness.topics import records_of
+from harness.kafka.topics import records_of
+from harness.workers.app_workers import Program
 
 pytestmark = pytest.mark.kafka
 

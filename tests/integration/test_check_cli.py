@@ -11,22 +11,24 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from onceflow.cli import main
-from onceflow.kafka.examining import PROBE_PREFIX
+from onceflow.kafka.broker_probe import PROBE_PREFIX
 
 pytestmark = pytest.mark.kafka
 
 
 @pytest.fixture
 def shop(kafka, unique, monkeypatch, tmp_path):
-    """Make the topics that a test wants; the application is ``harness.shopapp``, named uniquely."""
+    """Make the topics that a test wants; the application is ``harness.driver.shop_app``, named
+    uniquely.
+    """
     app_id = unique("shop")
     monkeypatch.setenv("SHOP_APP", app_id)
     monkeypatch.setenv("SHOP_BROKER", f"onceflow://{kafka.bootstrap}")
     monkeypatch.setenv("SHOP_DATA", str(tmp_path))
-    sys.modules.pop("harness.shopapp", None)
-    importlib.import_module("harness.shopapp")
+    sys.modules.pop("harness.driver.shop_app", None)
+    importlib.import_module("harness.driver.shop_app")
     yield app_id
-    sys.modules.pop("harness.shopapp", None)
+    sys.modules.pop("harness.driver.shop_app", None)
 
 
 def check(capsys, *arguments):
@@ -47,7 +49,7 @@ def check(capsys, *arguments):
 
 
 def test_a_transaction_is_tried_and_nothing_stays(kafka, shop, capsys, tmp_path):
-    code, document, findings = check(capsys, "harness.shopapp:app", "--sinks")
+    code, document, findings = check(capsys, "harness.driver.shop_app:app", "--sinks")
     assert (code, document["app"]) == (0, shop)
     assert document["outcome"] in {"ok", "warning"}
     for name in ("kafka", "version", "transactions", "probe", "rights", "disk", "sinks"):
@@ -73,7 +75,7 @@ def test_topics_that_do_not_fit_are_failures_and_looking_makes_nothing(
     )
     for each in made.values():
         each.result()
-    code, document, findings = check(capsys, "harness.shopapp:app", "--no-probe")
+    code, document, findings = check(capsys, "harness.driver.shop_app:app", "--no-probe")
     assert (code, document["outcome"], document["traces"]) == (1, "failure", [])
     assert findings["co-partitioning", "failure"][0]["subject"] == "totals"
     assert findings["changelog", "failure"][0]["subject"] == f"{shop}-tags-changelog"

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import pytest
 
 from codebase.sources import ROOT
-from harness.docker_engine import KAFKA, Docker, engines, make_bases
+from harness.programs.docker_engine import KAFKA, Docker, engines, make_bases
 from harness.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]  # images are built first

@@ -12,9 +12,9 @@ import resource
 import pytest
 import pytest_asyncio
 
-from harness.history import Recorder
-from harness.links import LinkState
-from harness.meta_group import meta_group
+from harness.consensus.history import Recorder
+from harness.consensus.links import LinkState
+from harness.consensus.process_cluster import meta_group
 from onceflow_consensus.transport.codec import CODECS
 
 in_one_loop = pytest.mark.asyncio(loop_scope="module")

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from harness.awaiting import until
-from harness.meta_group import HOST, READY_S, call, meta_group
+from harness.consensus.process_cluster import HOST, READY_S, call, meta_group
 from onceflow.coordinator.client import CoordinatorClient
-from onceflow.coordinator.records import Records, Teller
-from onceflow.coordinator.vocabulary import (
+from onceflow.coordinator.messages import (
     Aborted,
     ChangeResult,
     Committed,
@@ -16,6 +15,7 @@ from onceflow.coordinator.vocabulary import (
     Told,
     TxnStanding,
 )
+from onceflow.coordinator.reporter import Records, Teller
 from onceflow.ids import BranchId, Incarnation, Partition
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow_consensus.client import ClientOptions

@@ -15,12 +15,12 @@ import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.app_workers import Program, on_thread
-from harness.meta_group import HOST, meta_group
-from harness.observability import RULE_FILES, queries, rules, selectors
-from harness.postgres_server import PostgresServer
-from harness.prometheus_server import PrometheusServer
-from onceflow.localkafka.plan import free_ports
+from harness.consensus.process_cluster import HOST, meta_group
+from harness.databases.postgres_server import PostgresServer
+from harness.monitoring.dashboards import RULE_FILES, queries, rules, selectors
+from harness.monitoring.prometheus_server import PrometheusServer
+from harness.workers.app_workers import Program, on_thread
+from onceflow.localkafka.cluster_config import free_ports
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -38,7 +38,7 @@ from pathlib import Path
 
 import onceflow
 from onceflow.errors import HistoryGone
-from onceflow.kafka.changelog import ChangelogReader
+from onceflow.kafka.changelog_reader import ChangelogReader
 from onceflow.sinks import PostgreSQL, SQLite
 
 APP = os.environ["APP"]

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from confluent_kafka import KafkaException
 
-from harness.app_workers import Program
-from harness.operated_app import OperatedApp, group_beside
+from harness.commands.operated_app import OperatedApp, group_beside
 from harness.waiting import until
+from harness.workers.app_workers import Program
 
 pytestmark = pytest.mark.kafka
 
@@ -42,7 +42,7 @@ BODY = """
 HEAD = """
     import os
     import onceflow
-    from harness.sqlite_participant import SqliteParticipant
+    from harness.sinks.sqlite_participant import SqliteParticipant
     from onceflow.sinks import SQLite
 
     KIND = os.environ["KIND"]

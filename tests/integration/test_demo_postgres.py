@@ -6,12 +6,12 @@ import asyncio
 
 import pytest
 
-from harness.postgres_server import PostgresServer, run_sql
-from onceflow.demo import postgres_place, verify
+from harness.databases.postgres_server import PostgresServer, run_sql
+from onceflow.demo import postgres_schema, verify
+from onceflow.demo.fault_injection import Breakage
 from onceflow.demo.names import HOURLY_TABLE, POSTGRES, SCHEMA, participant_of
-from onceflow.demo.postgres_place import LOCAL, OFF, PostgresPlace, find_place
+from onceflow.demo.postgres_schema import LOCAL, OFF, PostgresPlace, find_place
 from onceflow.demo.run import Plan, run_demo
-from onceflow.demo.sabotage import Breakage
 from onceflow.demo.verify import Findings, note_prepared
 from onceflow.errors import ConfigError, Unreachable
 
@@ -38,7 +38,7 @@ def made(postgres):
 
 @pytest.fixture
 def no_server_here(tmp_path, monkeypatch):
-    monkeypatch.setattr(postgres_place, "SOCKET_DIRECTORIES", (tmp_path,))
+    monkeypatch.setattr(postgres_schema, "SOCKET_DIRECTORIES", (tmp_path,))
 
 
 def test_sqlite_is_used_where_it_is_wished_or_no_server_has_a_socket(no_server_here):
@@ -68,8 +68,8 @@ def test_the_server_of_this_hosts_socket_is_taken_if_it_is_fit(monkeypatch):
     try:
         folder = server.process.folder
         server.settings["unix_socket_directories"] = str(folder)
-        monkeypatch.setattr(postgres_place, "SOCKET_DIRECTORIES", (folder,))
-        monkeypatch.setattr(postgres_place, "PORT", server.process.port)
+        monkeypatch.setattr(postgres_schema, "SOCKET_DIRECTORIES", (folder,))
+        monkeypatch.setattr(postgres_schema, "PORT", server.process.port)
         monkeypatch.setenv("PGUSER", "onceflow")
         server.start()
         unfit = find_place(None)

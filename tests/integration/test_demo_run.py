@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
+from onceflow.demo.fault_injection import Breakage
 from onceflow.demo.names import POSTGRES
-from onceflow.demo.postgres_place import OFF
+from onceflow.demo.postgres_schema import OFF
 from onceflow.demo.run import Plan, run_demo
-from onceflow.demo.sabotage import Breakage
 from onceflow.errors import ConfigError
 from onceflow.kafka.admin import Admin
 from onceflow.kafka.configuration import ClientConfig

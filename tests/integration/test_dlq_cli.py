@@ -11,17 +11,17 @@ from collections import Counter
 
 import pytest
 
-from harness.operated_app import OperatedApp
-from harness.topics import HISTORY, committed_values
+from harness.commands.operated_app import OperatedApp
+from harness.kafka.topics import HISTORY, committed_values
 from onceflow import limits
 from onceflow.cli import dlq
-from onceflow.decisions.marker import Handover, Marker, MarkerClock
+from onceflow.decisions.commit.marker import Handover, Marker, MarkerClock
 from onceflow.ids import CommitEpoch, Incarnation, Partition
-from onceflow.kafka.changelog import read_to_end
+from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import commit_from_outside
 from onceflow.limits import REPLAY_LETTERS_MAX
-from onceflow.operate import dead_letters_replay
+from onceflow.operate.dlq import redrive
 
 pytestmark = pytest.mark.kafka
 
@@ -235,7 +235,7 @@ def test_a_replay_that_is_killed_and_started_again_doubles_and_loses_nothing(sho
 def test_a_replay_that_another_one_overtakes_sends_nothing_twice(shop, monkeypatch):
     # Each commit spends the producer, as one does that takes long, so that the id is taken anew.
     monkeypatch.setattr(limits, "END_S_SLOW", 0.0)
-    monkeypatch.setattr(dead_letters_replay, "REPLAY_LETTERS_MAX", 2)
+    monkeypatch.setattr(redrive, "REPLAY_LETTERS_MAX", 2)
     shop.send(f"{shop.app_id}-dead-letter", [letter(shop, n) for n in range(5)])
     others = []
 

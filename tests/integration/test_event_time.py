@@ -14,12 +14,12 @@ import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.app_workers import Program
-from harness.topics import HISTORY, records_of
+from harness.kafka.topics import HISTORY, records_of
 from harness.waiting import until
+from harness.workers.app_workers import Program
 from onceflow.cli import main
-from onceflow.decisions.marker import parse
-from onceflow.engine.records.caused_times import HeaderTime, header_time
+from onceflow.decisions.commit.marker import parse
+from onceflow.engine.execution.timestamp_propagation import HeaderTime, header_time
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import CommittedOffsets, Stability

@@ -7,9 +7,9 @@ import json
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.app_workers import Program
+from harness.workers.app_workers import Program
 from onceflow.ids import Partition
-from onceflow.kafka.changelog import read_to_end
+from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long]

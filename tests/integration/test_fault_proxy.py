@@ -9,14 +9,14 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.fault_rules import Fault
-from harness.kafka_wire import Api
-from harness.proxy import KafkaProxy
-from harness.topics import committed_values
+from harness.kafka.fault_rules import Fault
+from harness.kafka.proxy import KafkaProxy
+from harness.kafka.topics import committed_values
+from harness.kafka.wire_format import Api
 from onceflow.ids import Partition
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long]
-pytest_plugins = ["harness.kafka"]
+pytest_plugins = ["harness.kafka.cluster"]
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ import urllib.request
 
 import pytest
 
-from harness.app_workers import Program
 from harness.waiting import until
-from onceflow.localkafka.plan import free_ports
+from harness.workers.app_workers import Program
+from onceflow.localkafka.cluster_config import free_ports
 
 pytestmark = pytest.mark.kafka
 

@@ -9,8 +9,8 @@ from collections import Counter
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 
-from harness.app_workers import Program
-from harness.topics import produce
+from harness.kafka.topics import produce
+from harness.workers.app_workers import Program
 
 pytestmark = pytest.mark.kafka
 

@@ -16,7 +16,7 @@ from collections import Counter, defaultdict
 
 import pytest
 
-from harness.app_workers import Program
+from harness.workers.app_workers import Program
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long]
 

@@ -21,12 +21,12 @@ from threading import Thread
 
 import pytest
 
-from harness.app_workers import READ_S, Worker
-from harness.faust_repository import copied, environment, packages
-from harness.topics import produce, records_of
+from harness.kafka.topics import produce, records_of
+from harness.releases.faust_repository import copied, environment, packages
 from harness.waiting import until
+from harness.workers.app_workers import READ_S, Worker
 from onceflow.errors import OnceflowError
-from onceflow.localkafka.plan import free_ports
+from onceflow.localkafka.cluster_config import free_ports
 
 pytestmark = pytest.mark.long
 

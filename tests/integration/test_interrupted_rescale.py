@@ -7,14 +7,14 @@ from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 import onceflow
-from onceflow.engine.tables.shapes import shape_of
+from onceflow.engine.tables.row_layouts import shape_of
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.producer import Outgoing, ToolWriter
-from onceflow.operate import changelog_rows
-from onceflow.operate.changelog_rows import TableRows
-from onceflow.operate.rescale_rows import FORMS, Mover
+from onceflow.operate.rescale.row_migration import FORMS, Mover
+from onceflow.operate.state import changelog_rows
+from onceflow.operate.state.changelog_rows import TableRows
 
 pytestmark = pytest.mark.kafka
 

@@ -9,8 +9,8 @@ from itertools import pairwise
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.app_workers import Program
 from harness.waiting import until
+from harness.workers.app_workers import Program
 
 pytestmark = pytest.mark.kafka
 

@@ -7,17 +7,17 @@ import asyncio
 import pytest
 
 from harness.awaiting import until
-from harness.fault_rules import Fault
-from harness.kafka_wire import Api
-from harness.proxy import KafkaProxy
-from harness.topics import produce
+from harness.kafka.fault_rules import Fault
+from harness.kafka.proxy import KafkaProxy
+from harness.kafka.topics import produce
+from harness.kafka.wire_format import Api
 from onceflow.errors import NameRefused, TopologyError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.admin import Admin, Watermarks
 from onceflow.kafka.configuration import ClientConfig, Hooks, producer_config
 from onceflow.kafka.offsets import CommittedOffsets
 from onceflow.kafka.producer import TransactionalProducer
-from onceflow.observe.statistics import StatisticsCollector
+from onceflow.observe.rdkafka_metrics import StatisticsCollector
 
 pytestmark = pytest.mark.kafka
 

@@ -8,13 +8,13 @@ from functools import partial
 
 import pytest
 
-from harness.topics import fill, produce
+from harness.kafka.topics import fill, produce
 from onceflow import limits
-from onceflow.engine.records.input import Inputs
-from onceflow.engine.tables.earlier import Earlier, Lack
+from onceflow.engine.execution.input_partition import Inputs
+from onceflow.engine.tasks.table_backfill import Earlier, Lack
 from onceflow.errors import DataAtRisk, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.changelog import LOG_END, LOG_START, ChangelogReader, LogStartJump
+from onceflow.kafka.changelog_reader import LOG_END, LOG_START, ChangelogReader, LogStartJump
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.producer import TransactionalProducer
 

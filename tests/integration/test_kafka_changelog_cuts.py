@@ -7,10 +7,10 @@ import time
 
 import pytest
 
-from harness.proxy import KafkaProxy
-from harness.topics import fill
+from harness.kafka.proxy import KafkaProxy
+from harness.kafka.topics import fill
 from onceflow.ids import Partition
-from onceflow.kafka.changelog import LOG_START, ChangelogReader
+from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import commit_from_outside
 

@@ -12,11 +12,11 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 import onceflow
-from harness.fault_rules import Fault
-from harness.kafka_wire import Api
-from harness.proxy import KafkaProxy
+from harness.kafka.fault_rules import Fault
+from harness.kafka.proxy import KafkaProxy
+from harness.kafka.wire_format import Api
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.runtime.topology import warn_of_left
+from onceflow.engine.runtime.topology_description import warn_of_left
 from onceflow.errors import Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig

@@ -13,16 +13,16 @@ from confluent_kafka import Consumer
 from confluent_kafka.admin import AdminClient, NewPartitions
 
 from harness.awaiting import until
-from harness.fault_rules import Fault
-from harness.kafka_wire import Api
-from harness.polling import Recorder
-from harness.proxy import KafkaProxy
-from harness.topics import fill, produce
+from harness.kafka.fault_rules import Fault
+from harness.kafka.poll_recorder import Recorder
+from harness.kafka.proxy import KafkaProxy
+from harness.kafka.topics import fill, produce
+from harness.kafka.wire_format import Api
 from onceflow.errors import DataAtRisk, Fenced, TransactionAborted, Unreachable
 from onceflow.ids import Partition
+from onceflow.kafka.backpressure import Flow
 from onceflow.kafka.configuration import GroupProtocol, Hooks
-from onceflow.kafka.flight import Flow
-from onceflow.kafka.poll import Bounds
+from onceflow.kafka.poll_thread import Bounds
 from onceflow.kafka.records import UNREADABLE_NAME
 from onceflow.kafka.statistics import parse
 

@@ -12,11 +12,11 @@ import pytest
 from confluent_kafka import Consumer
 
 from harness.awaiting import until
-from harness.fault_rules import Fault
-from harness.kafka_wire import Api
-from harness.polling import Recorder
-from harness.proxy import KafkaProxy
-from harness.topics import committed_values, records_of
+from harness.kafka.fault_rules import Fault
+from harness.kafka.poll_recorder import Recorder
+from harness.kafka.proxy import KafkaProxy
+from harness.kafka.topics import committed_values, records_of
+from harness.kafka.wire_format import Api
 from onceflow import limits
 from onceflow.errors import (
     Fenced,

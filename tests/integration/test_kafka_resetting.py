@@ -12,7 +12,7 @@ from onceflow import limits
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.admin import Admin, describe_group
-from onceflow.kafka.changelog import read_to_end
+from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import Committed, CommittedOffsets, Stability, commit_from_outside
 from onceflow.kafka.producer import Outgoing, ToolWriter

@@ -30,12 +30,12 @@ from confluent_kafka.admin import (
     UserScramCredentialUpsertion,
 )
 
-from harness.app_workers import FAR, Program, Worker
-from harness.operated_app import OperatedApp
-from harness.topics import records_of
+from harness.commands.operated_app import OperatedApp
+from harness.kafka.topics import records_of
 from harness.waiting import until
+from harness.workers.app_workers import FAR, Program, Worker
 from onceflow.localkafka import LocalKafka
-from onceflow.localkafka.plan import Node, Plan, free_ports, save_plan
+from onceflow.localkafka.cluster_config import Node, Plan, free_ports, save_plan
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from onceflow.demo.names import POSTGRES
-from onceflow.demo.postgres_place import OFF
+from onceflow.demo.postgres_schema import OFF
 from onceflow.demo.run import Plan, run_demo
+from onceflow.kafka.broker_probe import supported_requests
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.examining import supported_requests
 from onceflow.kafka.membership import lets_others_join
 from onceflow.localkafka.cluster import LocalKafka
 

@@ -14,9 +14,9 @@ from contextlib import closing
 
 import pytest
 
-from harness.app_workers import Program
-from harness.kept import kept_kafka, unpack
-from onceflow.supervisor.hosting import hosted_group, in_directory
+from harness.releases.stored_data import kept_kafka, unpack
+from harness.workers.app_workers import Program
+from onceflow.supervisor.embedded_coordinator import hosted_group, in_directory
 
 pytestmark = pytest.mark.kafka
 

@@ -11,8 +11,8 @@ from collections import Counter, defaultdict
 
 import pytest
 
-from harness.app_workers import Program
-from harness.kept import kept_kafka, unpack
+from harness.releases.stored_data import kept_kafka, unpack
+from harness.workers.app_workers import Program
 
 pytestmark = pytest.mark.kafka
 

@@ -18,11 +18,11 @@ from decimal import Decimal
 
 import pytest
 
-from harness.app_workers import Worker
-from harness.kept import ARCHIVES, kept_kafka, unpack
-from harness.topics import produce, records_of
+from harness.kafka.topics import produce, records_of
+from harness.releases.stored_data import ARCHIVES, kept_kafka, unpack
 from harness.waiting import until
-from harness.warm import script
+from harness.workers.app_workers import Worker
+from harness.workers.fork_server import script
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long]
 

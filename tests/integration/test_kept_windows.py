@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 import pytest
 
-from harness.app_workers import Program
-from harness.kept import kept_kafka, unpack
-from harness.topics import records_of
+from harness.kafka.topics import records_of
+from harness.releases.stored_data import kept_kafka, unpack
+from harness.workers.app_workers import Program
 
 pytestmark = pytest.mark.kafka
 

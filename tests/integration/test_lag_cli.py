@@ -12,9 +12,9 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from onceflow.cli import main
-from onceflow.decisions.marker import Marker
+from onceflow.decisions.commit.marker import Marker
 from onceflow.ids import CommitEpoch, Incarnation, Partition
-from onceflow.kafka.changelog import next_timestamps
+from onceflow.kafka.changelog_reader import next_timestamps
 from onceflow.kafka.configuration import ClientConfig
 
 pytestmark = pytest.mark.kafka
@@ -23,7 +23,7 @@ HELD = Marker(Incarnation("w1"), CommitEpoch(3)).encode()
 
 
 class Shop:
-    """The application of ``harness.shopapp``, of which no worker runs."""
+    """The application of ``harness.driver.shop_app``, of which no worker runs."""
 
     def __init__(self, bootstrap, app_id):
         self.bootstrap = bootstrap
@@ -65,10 +65,10 @@ def shop(kafka, unique, monkeypatch, tmp_path):
     monkeypatch.setenv("SHOP_APP", made.app_id)
     monkeypatch.setenv("SHOP_BROKER", f"onceflow://{kafka.bootstrap}")
     monkeypatch.setenv("SHOP_DATA", str(tmp_path))
-    sys.modules.pop("harness.shopapp", None)
-    importlib.import_module("harness.shopapp")
+    sys.modules.pop("harness.driver.shop_app", None)
+    importlib.import_module("harness.driver.shop_app")
     yield made
-    sys.modules.pop("harness.shopapp", None)
+    sys.modules.pop("harness.driver.shop_app", None)
 
 
 def lag(capsys, *arguments):
@@ -83,7 +83,7 @@ def lag(capsys, *arguments):
 def test_lag_of_an_application_from_before_its_start_to_a_pending_transaction(shop, capsys):
     sent_ns = time.time_ns()
     shop.produce(0, b"a", b"b", b"c")
-    code, document, said = lag(capsys, "harness.shopapp:app")
+    code, document, said = lag(capsys, "harness.driver.shop_app:app")
     first, second = document["partitions"]
     assert (code, document["app"], document["lag"]) == (1, shop.app_id, 3)
     assert f"{shop.app_id} has never run on this cluster" in said
@@ -132,7 +132,7 @@ def test_an_owner_is_named_while_it_is_in_the_group(shop, capsys):
         consumer.subscribe([shop.orders])
         while not consumer.assignment():
             consumer.poll(0.1)
-        code, document, _ = lag(capsys, "harness.shopapp:app")
+        code, document, _ = lag(capsys, "harness.driver.shop_app:app")
     finally:
         consumer.close()
     owner = document["partitions"][0]["owner"]
@@ -145,12 +145,12 @@ def test_records_that_are_gone_unread_end_with_the_code_of_data_at_risk(shop, ca
     gone = shop.admin.delete_records([TopicPartition(shop.orders, 0, 2)])
     for each in gone.values():
         each.result()
-    code, document, said = lag(capsys, "harness.shopapp:app")
+    code, document, said = lag(capsys, "harness.driver.shop_app:app")
     assert (code, document["partitions"][0]["state"]) == (4, "out_of_log")
     assert "onceflow reset" in said
 
     shop.commit(2, 0, metadata="another program's")
-    code, document, said = lag(capsys, "harness.shopapp:app")
+    code, document, said = lag(capsys, "harness.driver.shop_app:app")
     assert (code, document["partitions"][0]["state"], document["lag"]) == (4, "not_ours", 1)
     assert "another program" in said
 
@@ -173,4 +173,4 @@ def test_a_kafka_that_does_not_run_ends_with_its_own_code(capsys):
 
 def test_an_application_is_named_once(capsys):
     assert lag(capsys)[0] == 2
-    assert lag(capsys, "harness.shopapp:app", "--app", "x")[0] == 2
+    assert lag(capsys, "harness.driver.shop_app:app", "--app", "x")[0] == 2

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from harness.server_process import is_alive
+from harness.databases.server_process import is_alive
 from harness.waiting import until
 from onceflow.cli.kafka import EXIT_NOT_RUNNING, app
 from onceflow.errors import ConfigError

@@ -10,9 +10,9 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from harness.meta_group import HOST, call, meta_group
-from onceflow.cli.meta_asking import answers_of
-from onceflow.localkafka.plan import free_ports
+from harness.consensus.process_cluster import HOST, call, meta_group
+from onceflow.cli.meta_requests import answers_of
+from onceflow.localkafka.cluster_config import free_ports
 from onceflow_consensus.client import ClientOptions
 from onceflow_consensus.errors import GroupUnreachable
 from onceflow_consensus.testing.trace_judge import main as judge_traces

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.kafka import VARIABLE
+from harness.kafka.cluster import VARIABLE
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long]
 

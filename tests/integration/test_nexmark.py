@@ -6,7 +6,7 @@ import duckdb
 import pytest
 
 from bench.topics import PARTITIONS
-from harness.topics import records_of
+from harness.kafka.topics import records_of
 from nexmark_check.generator import Flow
 from nexmark_check.judge import JOINS, QUERIES, Judge
 from nexmark_check.publishing import publish

@@ -14,9 +14,9 @@ from collections import Counter, defaultdict
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.app_workers import Program
-from harness.topics import records_of
-from onceflow.decisions.crash_points import CrashPoint
+from harness.kafka.topics import records_of
+from harness.workers.app_workers import Program
+from onceflow.decisions.commit.crash_points import CrashPoint
 
 pytestmark = pytest.mark.kafka
 

@@ -6,7 +6,13 @@ import random
 
 import pytest
 
-from harness.operators import ACTS, lose_disk, operated, restore_disk, set_offsets_back
+from harness.workers.operator_actions import (
+    ACTS,
+    lose_disk,
+    operated,
+    restore_disk,
+    set_offsets_back,
+)
 
 pytestmark = pytest.mark.kafka
 

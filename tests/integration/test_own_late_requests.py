@@ -8,11 +8,11 @@ import pytest
 from confluent_kafka import TopicPartition
 
 from harness.awaiting import until
-from harness.fault_rules import Fault
-from harness.kafka_wire import Api
-from harness.polling import Recorder
-from harness.proxy import KafkaProxy
-from harness.topics import produce
+from harness.kafka.fault_rules import Fault
+from harness.kafka.poll_recorder import Recorder
+from harness.kafka.proxy import KafkaProxy
+from harness.kafka.topics import produce
+from harness.kafka.wire_format import Api
 from onceflow.errors import Unreachable
 from onceflow.ids import Partition
 

@@ -7,10 +7,10 @@ from itertools import cycle
 
 import pytest
 
-from harness.app_workers import Program
-from harness.fault_rules import Fault
-from harness.kafka_wire import Api
-from harness.proxy import KafkaProxy
+from harness.kafka.fault_rules import Fault
+from harness.kafka.proxy import KafkaProxy
+from harness.kafka.wire_format import Api
+from harness.workers.app_workers import Program
 from onceflow.localkafka import LocalKafka
 
 pytestmark = pytest.mark.kafka

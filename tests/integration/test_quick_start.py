@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.server_process import family, is_alive
+from harness.databases.server_process import family, is_alive
 from harness.waiting import until
 
 GUIDE = (Path(__file__).parents[2] / "app/docs/quick-start.md").read_text("utf-8")

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from harness.app_workers import Program
-from harness.fault_rules import Fault
-from harness.kafka_wire import Api
-from harness.proxy import KafkaProxy
+from harness.kafka.fault_rules import Fault
+from harness.kafka.proxy import KafkaProxy
+from harness.kafka.wire_format import Api
+from harness.workers.app_workers import Program
 
 pytestmark = pytest.mark.kafka
 

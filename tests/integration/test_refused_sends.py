@@ -13,8 +13,8 @@ from confluent_kafka.admin import (
     NewTopic,
 )
 
-from harness.app_workers import Program
-from harness.topics import records_of
+from harness.kafka.topics import records_of
+from harness.workers.app_workers import Program
 
 pytestmark = pytest.mark.kafka
 

@@ -13,9 +13,9 @@ from contextlib import closing
 
 import pytest
 
-from harness.app_workers import Program
 from harness.waiting import until
-from harness.warm import run_script, script
+from harness.workers.app_workers import Program
+from harness.workers.fork_server import run_script, script
 from onceflow.ids import Partition
 from onceflow.kafka.admin import Admin, set_topic_configs
 from onceflow.kafka.configuration import ClientConfig

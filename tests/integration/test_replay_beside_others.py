@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from harness.operated_app import WorkedApp, operated_in
+from harness.commands.operated_app import WorkedApp, operated_in
 
 pytestmark = pytest.mark.kafka
 

@@ -9,14 +9,15 @@ from collections import Counter, defaultdict
 import pytest
 from confluent_kafka.admin import NewPartitions
 
-from harness.operated_app import TOTALS, WorkedApp, operated_in
-from harness.topics import records_of
+from harness.commands.operated_app import TOTALS, WorkedApp, operated_in
+from harness.kafka.topics import records_of
 from onceflow import limits
 from onceflow.engine.clients.context import wall_ms
 from onceflow.errors import Unreachable
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.producer import ToolWriter
-from onceflow.operate import changelog_rows, rescale_rows
+from onceflow.operate.rescale import row_migration
+from onceflow.operate.state import changelog_rows
 
 pytestmark = pytest.mark.kafka
 
@@ -160,7 +161,7 @@ def test_state_moves_with_its_keys_while_no_producer_runs(shop, monkeypatch):
     # Each transaction moves a few rows, and memory holds the keys of the first ones only.
     monkeypatch.setattr(limits, "RUN_RECORDS_MAX", 20)
     monkeypatch.setattr(changelog_rows, "RESCALE_PIECE_RECORDS", 20)
-    monkeypatch.setattr(rescale_rows, "RESCALE_MEMORY_BYTES", 1_000)
+    monkeypatch.setattr(row_migration, "RESCALE_MEMORY_BYTES", 1_000)
     shop.publish([1, 2], 2)
     assert shop.work("a") == shop.expected()
     planned = shop.rescale("--producers-stopped")

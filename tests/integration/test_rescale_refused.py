@@ -7,8 +7,8 @@ import json
 import pytest
 from confluent_kafka import Producer
 
-from harness.operated_app import FAR_S, WorkedApp, operated_in
-from harness.topics import HISTORY
+from harness.commands.operated_app import FAR_S, WorkedApp, operated_in
+from harness.kafka.topics import HISTORY
 
 pytestmark = pytest.mark.kafka
 

@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from harness.operated_app import WorkedApp, operated_in
+from harness.commands.operated_app import WorkedApp, operated_in
 from harness.waiting import until
 from onceflow.kafka.partitioner import partition_for
 

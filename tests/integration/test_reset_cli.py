@@ -9,18 +9,18 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from harness.operated_app import TOTALS, OperatedApp, WorkedApp, group_beside, operated_in
-from harness.sqlite_participant import SqliteParticipant
+from harness.commands.operated_app import TOTALS, OperatedApp, WorkedApp, group_beside, operated_in
+from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow import limits
-from onceflow.decisions.marker import Marker
-from onceflow.engine.clients.clients import transactional_id
+from onceflow.decisions.commit.marker import Marker
+from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.errors import Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import commit_from_outside
 from onceflow.kafka.producer import ToolWriter
-from onceflow.operate import reset_doing
-from onceflow.operate.reset import GUARD
+from onceflow.operate.reset import execute
+from onceflow.operate.reset.planning import GUARD
 from onceflow.sinks.gid import Scope
 from onceflow.state.directory import StoreDirectory
 
@@ -117,7 +117,7 @@ def test_an_application_begins_anew_also_after_a_reset_that_was_killed_anywhere(
 
 def _interrupt(monkeypatch, step):
     """Let a reset end where it would take this step for the last time."""
-    real = getattr(reset_doing, step)
+    real = getattr(execute, step)
     calls = []
 
     def interrupted(*arguments):
@@ -131,7 +131,7 @@ def _interrupt(monkeypatch, step):
         message = f"killed in {step}"
         raise Unreachable(message)
 
-    monkeypatch.setattr(reset_doing, step, interrupted)
+    monkeypatch.setattr(execute, step, interrupted)
 
 
 def test_where_it_begins_can_be_said_and_what_is_open_is_waited_for(shop):
@@ -178,7 +178,7 @@ def test_a_reset_that_stood_still_while_another_ended_changes_nothing_more(shop,
     shop.send(changelog, [(b'"a"', b"1", 0, None), (b'"b"', b"1", 0, None)])
     # Each commit spends the writer, as one does that takes long, so that it takes its id anew.
     monkeypatch.setattr(limits, "END_S_SLOW", 0.0)
-    monkeypatch.setattr(reset_doing, "TOMBSTONES_MAX", 1)
+    monkeypatch.setattr(execute, "TOMBSTONES_MAX", 1)
     take_over, calls = ToolWriter.take_over, []
 
     def take_over_late(writer):
@@ -199,7 +199,7 @@ def test_a_reset_that_another_overtook_leaves_stores_and_offsets(shop, monkeypat
     shop.program.send(shop.source, ROWS)
     store = shop.datadir / "v1" / "onceflow" / "1-0"
     StoreDirectory(store).release()
-    real, calls = getattr(reset_doing, step), []
+    real, calls = getattr(execute, step), []
 
     def overtaken(*arguments):
         done = real(*arguments)
@@ -209,7 +209,7 @@ def test_a_reset_that_another_overtook_leaves_stores_and_offsets(shop, monkeypat
             StoreDirectory(store).release()
         return done
 
-    monkeypatch.setattr(reset_doing, step, overtaken)
+    monkeypatch.setattr(execute, step, overtaken)
     code, _, err = shop.run("reset", "APP", "--execute")
     assert (code, "Another reset" in err) == (4, True)
     assert shop.committed() == (3, "")
@@ -218,7 +218,7 @@ def test_a_reset_that_another_overtook_leaves_stores_and_offsets(shop, monkeypat
 
 SINK = """
     import onceflow
-    from harness.sqlite_participant import SqliteParticipant
+    from harness.sinks.sqlite_participant import SqliteParticipant
 
     app = onceflow.App(APP, broker=BROKER, datadir=DATADIR)
     sink = SqliteParticipant(ROWS, name="rows")
@@ -256,7 +256,7 @@ def test_a_row_is_set_or_deleted_by_hand_while_no_worker_runs(shop, monkeypatch)
     assert shop.work("w", 3) == OUTPUTS
 
     # A worker that starts when the command has looked is noticed, and goes on as if nothing was.
-    look = reset_doing.look
+    look = execute.look
 
     async def late(*given):
         found = await look(*given)
@@ -265,7 +265,7 @@ def test_a_row_is_set_or_deleted_by_hand_while_no_worker_runs(shop, monkeypatch)
         await asyncio.to_thread(shop.outputs, 4)
         return found
 
-    monkeypatch.setattr(reset_doing, "look", late)
+    monkeypatch.setattr(execute, "look", late)
     code, _, err = shop.run(*change, "--execute")
     assert (code, "started while the command was running" in err) == (4, True), err
     monkeypatch.undo()

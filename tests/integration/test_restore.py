@@ -16,7 +16,7 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
-from harness.app_workers import Program
+from harness.workers.app_workers import Program
 
 pytestmark = pytest.mark.kafka
 

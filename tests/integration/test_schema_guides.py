@@ -10,8 +10,8 @@ from types import ModuleType
 import pytest
 
 from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.schemas.registered_schema import of_number
 from onceflow.schemas.registry import Registry
-from onceflow.schemas.schema_text import of_number
 from onceflow.testing import TopologyDriver
 
 GUIDES = Path(__file__).parents[2] / "app" / "docs"

@@ -12,9 +12,9 @@ from faust.serializers.codecs import Codec, codecs
 import onceflow
 from onceflow.engine.adapter.joins import NamingPairCodec
 from onceflow.errors import ConfigError
+from onceflow.schemas.registered_schema import of_number
 from onceflow.schemas.registry import Registry
-from onceflow.schemas.schema_text import of_number
-from onceflow.state.joined_rows import pack_pair
+from onceflow.state.join_buffer_rows import pack_pair
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 

@@ -19,17 +19,18 @@ import pydantic
 import pytest
 
 import onceflow
-from harness.app_workers import Program, on_thread
 from harness.awaiting import until
 from harness.loop_thread import close_entrance
+from harness.workers.app_workers import Program, on_thread
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import OnceflowError, SerializationError
 from onceflow.kafka.partitioner import partition_for
-from onceflow.operate.check_rules import Level
-from onceflow.operate.schemas import check_schemas, decoded_parts
+from onceflow.operate.check.rules import Level
+from onceflow.operate.check.schemas import check_schemas
+from onceflow.operate.schema_decoding import decoded_parts
 from onceflow.schemas.protobuf import ProtobufSchema
+from onceflow.schemas.registered_schema import of_number
 from onceflow.schemas.registry import Registry
-from onceflow.schemas.schema_text import of_number
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 KINDS = {"avro": "AVRO", "protobuf": "PROTOBUF", "json-schema": "JSON"}

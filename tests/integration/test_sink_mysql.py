@@ -20,8 +20,8 @@ from onceflow.errors import (
 )
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.sinks import Delete, MySQL
-from onceflow.sinks.mysql_session import DbSession
-from onceflow.sinks.mysql_table import MARKERS
+from onceflow.sinks.mysql.session import DbSession
+from onceflow.sinks.mysql.table_checks import MARKERS
 from onceflow.sinks.participant import FinishOutcome, MarkerRow, Standing
 
 W, V = Incarnation("w1"), Incarnation("v2")
@@ -246,7 +246,7 @@ def test_a_lock_that_another_holds_makes_the_epoch_wait_for_another_try(
     opened, mariadb_place, monkeypatch
 ):
     # The server says so long before an answer counts as lost, also if it stands still meanwhile.
-    monkeypatch.setattr("onceflow.sinks.mysql.PARTICIPANT_LOCK_S_MAX", 1.0)
+    monkeypatch.setattr("onceflow.sinks.mysql.sink.PARTICIPANT_LOCK_S_MAX", 1.0)
     monkeypatch.setattr("onceflow.limits.MYSQL_ANSWER_S_MAX", 600.0)
     sink = opened(key=["k"], create_table={"k": "int", "a": "int"})
     put(sink, 1, {"k": 1, "a": 1})

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 
 import onceflow
-from harness.wide_rows import NOON, ROW, WIDE
+from harness.databases.wide_rows import NOON, ROW, WIDE
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import (
     ConfigError,

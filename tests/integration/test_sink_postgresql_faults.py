@@ -10,15 +10,15 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 import pytest
 
-from harness.postgres_server import PostgresServer
+from harness.databases.postgres_server import PostgresServer
 from onceflow.errors import ConfigError, ParticipantUnavailable, Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.sinks import PostgreSQL
 from onceflow.sinks.gid import Scope, gid_of
 from onceflow.sinks.participant import FinishOutcome, MarkerRow, Standing
-from onceflow.sinks.postgresql_session import DbSession
+from onceflow.sinks.postgresql.session import DbSession
 
-SINK = "onceflow.sinks.postgresql"
+SINK = "onceflow.sinks.postgresql.sink"
 IN_FORCE = "CHECKPOINT"
 """Returns when commits wait for standbys as configured: the process that makes checkpoints switches
 that on, and takes the configuration over before it makes one."""

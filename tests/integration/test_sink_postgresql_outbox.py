@@ -5,11 +5,11 @@ from __future__ import annotations
 import pyarrow as pa
 import pytest
 
-from harness.wide_rows import ROW, WIDE
+from harness.databases.wide_rows import ROW, WIDE
 from onceflow.errors import ConfigError, ParticipantUnavailable, RowsRefused, SerializationError
 from onceflow.sinks import Delete, OutboxSink, Participant, PostgreSQL
-from onceflow.sinks import postgresql_outbox as module
 from onceflow.sinks.outbox import OnRefused, OutboxRun
+from onceflow.sinks.postgresql import outbox as module
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from harness.app_workers import Program
+from harness.workers.app_workers import Program
 
 pytestmark = pytest.mark.kafka
 

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from harness.operated_app import OperatedApp
-from onceflow.columns.rows import Kind, RowCodec, window_prefix
+from harness.commands.operated_app import OperatedApp
+from onceflow.columns.aggregate_rows import Kind, RowCodec, window_prefix
 
 pytestmark = pytest.mark.kafka
 
@@ -117,7 +117,7 @@ def test_aggregates_are_read_too_and_too_much_is_refused(shop, monkeypatch):
         "window": {"start_ms": 60_000, "end_ms": 120_000},
         "value": {"count": 2, "sum": 90},
     }
-    monkeypatch.setattr("onceflow.operate.stored_rows.STATE_ROWS_HELD_MAX", 0)
+    monkeypatch.setattr("onceflow.operate.state.table_reader.STATE_ROWS_HELD_MAX", 0)
     code, _, err = shop.run("state", "scan", "APP", "sums")
     assert (code, "more than 0 matching entries" in err) == (1, True)
 

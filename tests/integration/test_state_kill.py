@@ -7,8 +7,8 @@ import signal
 import subprocess
 import sys
 
-from harness.store_writer import EPOCH_MS, fold
-from harness.task_stores import TABLES, open_store
+from harness.state.store_writer import EPOCH_MS, fold
+from harness.state.task_stores import TABLES, open_store
 
 KILLS = 8
 
@@ -16,7 +16,7 @@ KILLS = 8
 def kill_after(path, epochs, now_ms):
     """Let a writer apply at least so many epochs, kill it; its first and last printed number."""
     writer = subprocess.Popen(
-        [sys.executable, "-m", "harness.store_writer", str(path), str(now_ms)],
+        [sys.executable, "-m", "harness.state.store_writer", str(path), str(now_ms)],
         stdout=subprocess.PIPE,
         env={"PYTHONPATH": "tests"},
     )

@@ -8,13 +8,13 @@ import sys
 
 import pytest
 
-from harness.store_load import MEMORY_BUDGET_BYTES, MEMORY_DATA_BYTES
-from harness.store_writer import EPOCH_MS, fold
-from harness.task_stores import TABLES, open_store
+from harness.state.store_load import MEMORY_BUDGET_BYTES, MEMORY_DATA_BYTES
+from harness.state.store_writer import EPOCH_MS, fold
+from harness.state.task_stores import TABLES, open_store
 
 
 def run_load(kind, path):
-    command = [sys.executable, "-m", "harness.store_load", kind, str(path)]
+    command = [sys.executable, "-m", "harness.state.store_load", kind, str(path)]
     done = subprocess.run(command, env={"PYTHONPATH": "tests"}, capture_output=True, check=True)
     return json.loads(done.stdout)
 

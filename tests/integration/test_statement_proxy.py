@@ -8,9 +8,9 @@ import psycopg
 import pymysql
 import pytest
 
-from harness.fault_rules import Fault
+from harness.databases.statement_proxy import MariadbWire, PostgresWire, StatementProxy
+from harness.kafka.fault_rules import Fault
 from harness.loop_thread import LoopThread
-from harness.statement_proxy import MariadbWire, PostgresWire, StatementProxy
 
 pytestmark = pytest.mark.long
 

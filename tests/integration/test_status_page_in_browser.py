@@ -16,20 +16,20 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from harness.browser import running_browser
-from harness.page_documents import (
+from harness.monitoring.browser import running_browser
+from harness.monitoring.page_documents import (
     NASTY,
     calm_worker,
     ended_epochs,
     leading_member,
     troubled_worker,
 )
-from harness.prerequisites import needed
+from harness.programs.prerequisites import needed
 from onceflow.http.server import AddressOrigin, HttpAddress, HttpServer, Served
 from onceflow.limits import PAGE_PARTITIONS_MAX
-from onceflow.observe.board import WorkerFacts, first_of
 from onceflow.observe.health import Health
 from onceflow.observe.metrics import WorkerMetrics
+from onceflow.observe.status_snapshot import WorkerFacts, first_of
 
 ANY_PORT = HttpAddress(port=0, origin=AddressOrigin.EXPLICIT)
 

@@ -8,14 +8,14 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, TopicCollection, TopicPartition
 
-from harness.operated_app import WorkedApp, group_beside, operated_in
-from onceflow.decisions.marker import Handover, KeptPosition, parse
+from harness.commands.operated_app import WorkedApp, group_beside, operated_in
+from onceflow.decisions.commit.marker import Handover, KeptPosition, parse
 from onceflow.engine.clients.context import positions_topic
-from onceflow.engine.clients.positions import record_of
+from onceflow.engine.clients.offset_backup import record_of
 from onceflow.ids import Partition
+from onceflow.kafka.blocking_requests import OFFSETS
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import CommittedOffsets, Stability, Witness
-from onceflow.kafka.queries import OFFSETS
 
 pytestmark = pytest.mark.kafka
 

@@ -12,7 +12,7 @@ from collections import defaultdict
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.topics import produce, records_of
+from harness.kafka.topics import produce, records_of
 from harness.waiting import until
 
 PARTITIONS = 4

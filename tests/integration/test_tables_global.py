@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from harness.app_workers import Program
+from harness.workers.app_workers import Program
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long]
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from harness.operated_app import OperatedApp
+from harness.commands.operated_app import OperatedApp
 
 pytestmark = pytest.mark.kafka
 

@@ -10,7 +10,7 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
-from harness.operated_app import TOTALS, WorkedApp, operated_in
+from harness.commands.operated_app import TOTALS, WorkedApp, operated_in
 
 pytestmark = pytest.mark.kafka
 

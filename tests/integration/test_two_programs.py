@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from harness.app_workers import Program
 from harness.waiting import until
+from harness.workers.app_workers import Program
 
 pytestmark = pytest.mark.kafka
 

@@ -11,16 +11,16 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.command_line import run_command
-from harness.operated_app import group_beside
-from harness.sqlite_participant import SqliteParticipant
+from harness.commands.command_line import run_command
+from harness.commands.operated_app import group_beside
+from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.cli.option_groups import now_ms
 from onceflow.coordinator.client import CoordinatorClient
-from onceflow.coordinator.vocabulary import Leased, Told
-from onceflow.decisions.marker import Marker
+from onceflow.coordinator.messages import Leased, Told
+from onceflow.decisions.commit.marker import Marker
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.sinks.gid import Scope
-from onceflow.supervisor.hosting import present_address
+from onceflow.supervisor.embedded_coordinator import present_address
 from onceflow_consensus.client import ClientOptions
 from onceflow_consensus.transport.addresses import parse_address
 
@@ -30,7 +30,7 @@ OWNER = Incarnation("-dead_worker")
 
 PROGRAM = """
 import onceflow
-from harness.sqlite_participant import SqliteParticipant
+from harness.sinks.sqlite_participant import SqliteParticipant
 
 app = onceflow.App({app!r}, broker={broker!r}, datadir={datadir!r})
 sink = SqliteParticipant({rows!r}, name="rows")

@@ -11,9 +11,9 @@ from contextlib import closing
 
 import pytest
 
-from harness.app_workers import Program
-from harness.releases import python_path, unpack_release
-from harness.warm import script
+from harness.releases.checkouts import python_path, unpack_release
+from harness.workers.app_workers import Program
+from harness.workers.fork_server import script
 from onceflow.ids import Partition
 from onceflow.kafka.admin import Admin
 from onceflow.kafka.configuration import ClientConfig

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.row_clients import TOKEN, free_ports
+from harness.state.query_clients import TOKEN, free_ports
 from harness.waiting import until
 from onceflow.localkafka import LocalKafka
 

@@ -17,14 +17,14 @@ import orjson
 
 from bench.topics import PARTITIONS
 from bench.watch import CommittedOffsets, ProcessTree
-from harness.app_workers import FAR, BoundedRun, Worker
-from harness.topics import records_of
+from harness.kafka.topics import records_of
 from harness.waiting import until
-from harness.warm import script
+from harness.workers.app_workers import FAR, BoundedRun, Worker
+from harness.workers.fork_server import script
 from nexmark_check.judge import QUERIES, Form
-from onceflow.decisions.crash_points import CrashPoint
-from onceflow.decisions.grace import LATE_WINDOWS_HEADER
-from onceflow.supervisor.hosting import hosted_group, in_directory
+from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.event_time.grace_period import LATE_WINDOWS_HEADER
+from onceflow.supervisor.embedded_coordinator import hosted_group, in_directory
 
 TESTS = Path(__file__).resolve().parents[1]
 EXAMPLES = TESTS.parent / "examples"

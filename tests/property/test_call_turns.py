@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from hypothesis import given
 from hypothesis import strategies as st
 
-from onceflow.decisions.ahead import CallTurns, Room
+from onceflow.decisions.async_io import CallTurns, Room
 from onceflow.ids import Partition
 
 PARTITIONS = [Partition("orders", number) for number in range(3)]

@@ -10,9 +10,9 @@ from random import Random
 import pytest
 
 import onceflow
-from harness.clock_lives import commit_at_any_moment
-from onceflow.decisions.ending import Closing, RunUntil
-from onceflow.engine.runtime import ending
+from harness.driver.event_time_scenarios import commit_at_any_moment
+from onceflow.decisions.event_time.bounded_run import Closing, RunUntil
+from onceflow.engine.runtime import bounded_run
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.testing import TopologyDriver
 
@@ -105,10 +105,10 @@ async def closed(seed, directory):
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_results_are_those_of_closing_second_by_second(seed, tmp_path, monkeypatch):
-    monkeypatch.setattr(ending, "LOOK_S", 0.001)
+    monkeypatch.setattr(bounded_run, "LOOK_S", 0.001)
     monkeypatch.setattr("onceflow.engine.event_time.callbacks.CLOSING_S_MAX", 3600.0)
     with monkeypatch.context() as by_seconds:
-        by_seconds.setattr(ending, "Closing", BySeconds)
+        by_seconds.setattr(bounded_run, "Closing", BySeconds)
         expected, steps = await closed(seed, tmp_path / "many")
     found, fewer = await closed(seed, tmp_path / "few")
     assert found == expected

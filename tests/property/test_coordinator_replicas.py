@@ -10,9 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
-from onceflow.coordinator import app_record
-from onceflow.coordinator.machine import CoordinatorMachine
-from onceflow.coordinator.vocabulary import (
+from onceflow.coordinator import app_state
+from onceflow.coordinator.messages import (
     Aborted,
     Begun,
     ChangeResult,
@@ -34,6 +33,7 @@ from onceflow.coordinator.vocabulary import (
     encode_command,
     encode_query,
 )
+from onceflow.coordinator.state_machine import CoordinatorMachine
 
 INCARNATIONS = st.sampled_from(["u", "v", "w"])
 EPOCHS = st.integers(0, 6)
@@ -74,8 +74,8 @@ ENTRIES = st.lists(
 @pytest.fixture(scope="module", autouse=True)
 def few_are_kept():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(app_record._CAPACITY, TxnStanding.ENDED, 3)
-        patch.setattr(app_record.limits, "COORDINATOR_FORGOTTEN_KEPT", 2)
+        patch.setitem(app_state._CAPACITY, TxnStanding.ENDED, 3)
+        patch.setattr(app_state.limits, "COORDINATOR_FORGOTTEN_KEPT", 2)
         yield
 
 

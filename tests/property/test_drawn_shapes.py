@@ -12,7 +12,7 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.decisions import epoch_events as ev
+from onceflow.decisions.commit import events as ev
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import OnceflowError
 from onceflow.testing import TopologyDriver

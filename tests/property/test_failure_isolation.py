@@ -13,8 +13,16 @@ from random import Random
 import pytest
 
 from harness.sampling import seeds
-from onceflow.decisions.epoch_events import Start
-from onceflow.decisions.failures import (
+from onceflow.decisions.commit.events import Start
+from onceflow.decisions.commit.marker import (
+    CommitEpoch,
+    Incarnation,
+    Marker,
+    claim_attempts,
+    commit_attempts,
+    noted_attempts,
+)
+from onceflow.decisions.error_policy import (
     EQUAL_FAILURES,
     EQUAL_FAILURES_PROBED,
     Ending,
@@ -29,14 +37,6 @@ from onceflow.decisions.failures import (
     Replay,
     TryAlone,
     is_probed,
-)
-from onceflow.decisions.marker import (
-    CommitEpoch,
-    Incarnation,
-    Marker,
-    claim_attempts,
-    commit_attempts,
-    noted_attempts,
 )
 from onceflow.ids import Offset, Partition
 from onceflow.sinks.rows import refusals

@@ -10,10 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
-from onceflow.columns import aggregate, reading
+from onceflow.columns import aggregate, column_extraction
 from onceflow.columns.aggregate import AggregateSpec, WindowedFold
+from onceflow.columns.aggregate_rows import window_start_ms
 from onceflow.columns.batch import RecordBatch
-from onceflow.columns.rows import window_start_ms
 from onceflow.errors import ColumnDecodeError, ProcessingError
 
 AGGREGATES = ["count", "sum", "min", "max", "mean"]
@@ -96,7 +96,7 @@ class Worker:
     def limit(self):
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(aggregate, "FEW_RECORDS_MAX", self.few_records_max)
-            patch.setattr(reading, "FEW_RECORDS_MAX", self.few_records_max)
+            patch.setattr(column_extraction, "FEW_RECORDS_MAX", self.few_records_max)
             yield
 
     def values(self, windows):

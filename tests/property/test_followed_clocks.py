@@ -7,8 +7,8 @@ import random
 from collections import Counter
 from itertools import pairwise
 
-from onceflow.decisions.clocks import InputClock, Patience, Progress, TaskClock
-from onceflow.decisions.followed import Look, Marks, SourceClocks
+from onceflow.decisions.event_time.watermark_propagation import Look, Marks, SourceClocks
+from onceflow.decisions.event_time.watermarks import InputClock, Patience, Progress, TaskClock
 from onceflow.ids import Partition
 
 SEEDS = 100

@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 from harness.sampling import examples
 from harness.steps import at_most
 from onceflow.errors import ConfigError
-from onceflow.schemas import json_checks
+from onceflow.schemas import json_validation
 from onceflow.schemas.avro_reader import _Readers
-from onceflow.schemas.json_checks import json_check
-from onceflow.schemas.known import UNREADABLE, Schemas, Wish
-from onceflow.schemas.schema_text import Registered, SchemaText, of_number
+from onceflow.schemas.json_validation import json_check
+from onceflow.schemas.registered_schema import Registered, SchemaText, of_number
+from onceflow.schemas.schema_cache import UNREADABLE, Schemas, Wish
 
 PREFIX = of_number(1)
 STEPS = 300_000
@@ -238,7 +238,7 @@ SLOW = "^(a|a)*$"
     ],
 )
 def test_a_pattern_that_takes_years_ends_the_check_of_a_value(schema, value, monkeypatch):
-    monkeypatch.setattr(json_checks, "JSON_SCHEMA_PATTERNS_S_MAX", 0.05)
+    monkeypatch.setattr(json_validation, "JSON_SCHEMA_PATTERNS_S_MAX", 0.05)
     draft = {"$schema": "http://json-schema.org/draft-07/schema#"}
     other = json.dumps(draft | {"pattern": SLOW})
     check = json_check(SchemaText("JSON", json.dumps(draft | schema), {"other": other}))

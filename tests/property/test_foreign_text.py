@@ -14,24 +14,24 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from harness.page_documents import troubled_worker
+from harness.monitoring.page_documents import troubled_worker
 from harness.sampling import examples
 from onceflow.cli.printing import print_json
-from onceflow.cli.records_shown import print_letters, print_replay, print_rows, print_run
+from onceflow.cli.record_output import print_letters, print_replay, print_rows, print_run
 from onceflow.cli.topology import print_parts
-from onceflow.cli.txn_doing import print_document
-from onceflow.engine.runtime.topology import AgentNode, Topology
-from onceflow.engine.tables.shapes import forms_of_key, forms_of_prefix
+from onceflow.cli.txn_actions import print_document
+from onceflow.engine.runtime.topology_description import AgentNode, Topology
+from onceflow.engine.tables.row_layouts import forms_of_key, forms_of_prefix
 from onceflow.errors import ConfigError
-from onceflow.http.page import render
+from onceflow.http.status_page import render
 from onceflow.ids import Partition
 from onceflow.kafka.records import Run
 from onceflow.observe import catalogue, logs
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.operate.line_records import Fields, Line
-from onceflow.operate.stored_rows import StateAnswer, StateRow, StateSource
-from onceflow.texts import json_of, on_one_line, readable
+from onceflow.operate.records.line_parser import Fields, Line
+from onceflow.operate.state.table_reader import StateAnswer, StateRow, StateSource
+from onceflow.safe_text import json_of, on_one_line, readable
 
 ACTING = [
     *("\n", "\r", "\t", "\0", "\x07", "\x1b[2J", "\x1b]0;x\x07", "\x7f", "\x85", "\x9b31m"),

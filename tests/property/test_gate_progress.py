@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
-from onceflow.engine.records.gate import Cursor, Gate
-from onceflow.engine.records.reader import Batch
+from onceflow.engine.execution.gate import Cursor, Gate
+from onceflow.engine.execution.stream_reader import Batch
 from onceflow.errors import InvariantViolation
 from onceflow.ids import Partition, Stamp
 from onceflow.kafka.records import Run

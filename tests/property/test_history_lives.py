@@ -7,7 +7,7 @@ from operator import itemgetter
 
 import pytest
 
-from harness.clock_lives import LONG, Life
+from harness.driver.event_time_scenarios import LONG, Life
 from onceflow.errors import HistoryGone
 
 SEEDS = 30
@@ -88,5 +88,5 @@ class LifeOfHistories(Life):
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_each_click_finds_the_price_of_its_time(seed, tmp_path, monkeypatch):
-    monkeypatch.setattr("onceflow.decisions.versions.ENTRIES_MAX", 2)
+    monkeypatch.setattr("onceflow.decisions.event_time.versioned_values.ENTRIES_MAX", 2)
     await LifeOfHistories(seed).run(tmp_path, monkeypatch)

@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from harness.clock_lives import Life
+from harness.driver.event_time_scenarios import Life
 
 SEEDS = 10
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from onceflow.engine.records.json_codec import install_json_codec, is_plain, maker_of
+from onceflow.engine.serde.json_codec import install_json_codec, is_plain, maker_of
 
 
 class Plain(faust.Record):

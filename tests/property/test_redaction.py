@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from onceflow.errors import ConfigError
 from onceflow.observe.redaction import redact_text
 from onceflow.settings import Settings
-from onceflow.sinks.mysql_session import parameters_of as parameters_of_mysql
-from onceflow.sinks.postgresql_session import DbSession
+from onceflow.sinks.mysql.session import parameters_of as parameters_of_mysql
+from onceflow.sinks.postgresql.session import DbSession
 
 if TYPE_CHECKING:
     from collections.abc import Callable

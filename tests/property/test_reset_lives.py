@@ -11,9 +11,9 @@ from contextlib import suppress
 import pytest
 
 import onceflow
-from harness.commands_in_memory import World, topic
+from harness.commands.in_memory import World, topic
 from onceflow.engine.delivery import branch_resolution
-from onceflow.operate.reset import ResetWish, StartAt, Tables
+from onceflow.operate.reset.planning import ResetWish, StartAt, Tables
 
 SEEDS = [*range(4), *[pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 40)]]
 ANEW = ResetWish()

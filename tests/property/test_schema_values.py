@@ -15,9 +15,9 @@ from harness.sampling import examples
 from harness.steps import at_most
 from onceflow.schemas.avro_reader import parse_avro, value_reader
 from onceflow.schemas.avro_writer import changes_nothing, choices
-from onceflow.schemas.known import UNREADABLE, Schemas, Wish
-from onceflow.schemas.known import _writer as writer_of
-from onceflow.schemas.schema_text import Registered, SchemaText, of_number
+from onceflow.schemas.registered_schema import Registered, SchemaText, of_number
+from onceflow.schemas.schema_cache import UNREADABLE, Schemas, Wish
+from onceflow.schemas.schema_cache import _writer as writer_of
 
 LONG = st.integers(-(2**63), 2**63 - 1)
 SIMPLE = {

@@ -10,11 +10,11 @@ import pytest
 
 from harness.sampling import seeds
 from onceflow.columns import sessions
+from onceflow.columns.aggregate_spec import AggregateSpec
 from onceflow.columns.batch import RecordBatch
 from onceflow.columns.sessions import ROWS_FROM, Session, SessionFold
-from onceflow.columns.spec import AggregateSpec
-from onceflow.decisions.sessions import SessionWindows
-from onceflow.decisions.spans import Span
+from onceflow.decisions.event_time.session_windows import SessionWindows
+from onceflow.decisions.event_time.timer_index import Span
 
 SEEDS = 150
 

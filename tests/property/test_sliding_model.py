@@ -9,8 +9,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
-from onceflow.decisions import sliding
-from onceflow.decisions.sliding import Blocks, SlidingWindows, part_at, values_between
+from onceflow.decisions.event_time import sliding_windows
+from onceflow.decisions.event_time.sliding_windows import (
+    Blocks,
+    SlidingWindows,
+    part_at,
+    values_between,
+)
 
 
 def joined(values):
@@ -48,8 +53,8 @@ class Key:
 )
 def test_a_stretch_of_time_equals_a_sort(size_ms, values_max, parts, times, stretches):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sliding, "VALUES_MAX", values_max)
-        patch.setattr(sliding, "PARTS", parts)
+        patch.setattr(sliding_windows, "VALUES_MAX", values_max)
+        patch.setattr(sliding_windows, "PARTS", parts)
         key = Key(size_ms)
         for name, at_ms in enumerate(times):
             key.add(at_ms, name)
@@ -67,9 +72,9 @@ def test_a_busy_key_merges_dozens_of_values_where_it_has_thousands():
         changed = key.add(n * 60, n)
     names, merged_count = key.between(119_940, 719_940)
     assert len(names) == 10_001
-    assert merged_count <= 2 * (sliding.VALUES_MAX + 2 * sliding.PARTS)
+    assert merged_count <= 2 * (sliding_windows.VALUES_MAX + 2 * sliding_windows.PARTS)
     assert changed <= 3
-    assert max(len(content.values) for content in key.blocks.values()) <= sliding.VALUES_MAX
+    assert max(len(content.values) for content in key.blocks.values()) <= sliding_windows.VALUES_MAX
 
 
 @given(st.integers(1, 50), st.integers(0, 50), st.integers(-300, 300), st.integers(-300, 300))

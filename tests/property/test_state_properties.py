@@ -19,7 +19,7 @@ from hypothesis.stateful import (
 )
 
 from harness.sampling import examples
-from harness.task_stores import open_store
+from harness.state.task_stores import open_store
 from onceflow.errors import DeserializationError
 from onceflow.state.database import MemoryBudget
 from onceflow.state.keys import (

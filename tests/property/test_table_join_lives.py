@@ -9,7 +9,7 @@ from operator import itemgetter
 
 import pytest
 
-from harness.clock_lives import Life
+from harness.driver.event_time_scenarios import Life
 
 SEEDS = 30
 
@@ -108,7 +108,7 @@ class LifeOfTables(Life):
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_the_last_results_are_the_join_of_the_last_rows(seed, tmp_path, monkeypatch):
     life = LifeOfTables(seed)
-    monkeypatch.setattr("onceflow.engine.joins.foreign_join.TOLD_BYTES_MAX", life.told_bytes)
+    monkeypatch.setattr("onceflow.engine.joins.foreign_key_join.TOLD_BYTES_MAX", life.told_bytes)
     rows = life.random.choice((1, 2, 2_000))
     monkeypatch.setattr("onceflow.engine.joins.table_join.BEGUN_ROWS_MAX", rows)
     await life.run(tmp_path, monkeypatch)

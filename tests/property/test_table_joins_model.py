@@ -8,8 +8,8 @@ from collections import defaultdict, deque
 
 import pytest
 
-from onceflow.decisions.joins import JoinKind
-from onceflow.decisions.table_joins import (
+from onceflow.decisions.joins.stream_join import JoinKind
+from onceflow.decisions.joins.table_join import (
     Answer,
     Asked,
     Change,

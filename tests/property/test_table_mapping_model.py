@@ -21,8 +21,8 @@ from hypothesis.stateful import (
     rule,
 )
 
+from harness.driver.table_driver import TableDriver, make_app
 from harness.sampling import examples
-from harness.table_driver import TableDriver, make_app
 
 KEYS = st.sampled_from(
     [

@@ -15,9 +15,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from harness.driver.table_driver import TableDriver, make_app
 from harness.sampling import examples
-from harness.table_driver import TableDriver, make_app
-from onceflow.engine.records.json_notes import read_value, write_value
+from onceflow.engine.serde.typed_json import read_value, write_value
 
 
 class Tick(faust.Record):

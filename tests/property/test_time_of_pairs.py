@@ -10,8 +10,8 @@ from itertools import combinations_with_replacement, product
 
 import pytest
 
-from onceflow.decisions.clocks import InputClock, Patience, Progress, TaskClock
-from onceflow.decisions.followed import Look, Marks, SourceClocks
+from onceflow.decisions.event_time.watermark_propagation import Look, Marks, SourceClocks
+from onceflow.decisions.event_time.watermarks import InputClock, Patience, Progress, TaskClock
 from onceflow.ids import Partition
 
 SIZE_MS, GRACE_MS = 600_000, 2_000

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from harness.sampling import examples
 from onceflow.columns.batch import RecordBatch
 from onceflow.engine.adapter.record_fields import record_fields
-from onceflow.engine.records.json_codec import write_json
+from onceflow.engine.serde.json_codec import write_json
 from onceflow.errors import ColumnDecodeError
 
 

@@ -9,8 +9,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
-from onceflow.decisions import versions
-from onceflow.decisions.versions import GRAVE, Changes, History, Version, version_at
+from onceflow.decisions.event_time import versioned_values
+from onceflow.decisions.event_time.versioned_values import (
+    GRAVE,
+    Changes,
+    History,
+    Version,
+    version_at,
+)
 from onceflow.errors import ConfigError
 from onceflow.state.versioned_rows import pack, row_key, split_row_key, unpack
 
@@ -76,8 +82,8 @@ STEPS = st.lists(
 @given(st.integers(1, 200), st.integers(2, 5), STEPS, st.booleans())
 def test_a_look_at_any_time_equals_a_sort(history_ms, entries_max, steps, has_deletions):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(versions, "ENTRIES_MAX", entries_max)
-        patch.setattr(versions, "BYTES_MAX", 20)
+        patch.setattr(versioned_values, "ENTRIES_MAX", entries_max)
+        patch.setattr(versioned_values, "BYTES_MAX", 20)
         key = Key(history_ms)
         for passing_ms, behind_ms, row in steps:
             key.pass_time(passing_ms)

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from harness.sampling import examples
 from onceflow.columns import aggregate
 from onceflow.columns.aggregate import AggregateSpec, WindowedFold
+from onceflow.columns.aggregate_rows import window_start_ms
+from onceflow.columns.aggregate_spec import json_object, key_at_start
 from onceflow.columns.batch import RecordBatch
-from onceflow.columns.rows import window_start_ms
-from onceflow.columns.spec import json_object, key_at_start
 
 NUMBERS = {
     "small integers": st.integers(-1_000, 1_000),

@@ -15,7 +15,7 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 import onceflow
-from harness.table_driver import TableDriver, make_app
+from harness.driver.table_driver import TableDriver, make_app
 from onceflow.testing import TopologyDriver
 
 QUICK_TO_FAIL = [Phase.explicit, Phase.reuse, Phase.generate]

@@ -9,7 +9,7 @@ import inspect
 import re
 from typing import Any
 
-from harness.command_line import commands
+from harness.commands.command_line import commands
 from onceflow import cli, limits
 from reference.markdown import inline, page, paragraphs, table, with_code
 

@@ -1,10 +1,10 @@
-"""``reference/log-events.md``, from the docstrings of `onceflow.observe.events.LogEvent`."""
+"""``reference/log-events.md``, from the docstrings of `onceflow.observe.log_events.LogEvent`."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from reference.markdown import page, paragraphs, sections
 from reference.source import attribute_docs
 

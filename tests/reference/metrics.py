@@ -8,8 +8,8 @@ from onceflow.limits import METRIC_SERIES_MAX
 from onceflow.observe import catalogue
 from onceflow.observe.catalogue import MetricSpec
 from onceflow.observe.health import TaskState, WorkerState
-from onceflow.observe.member import MemberRole
-from onceflow.observe.statistics import STATISTICS_CATALOGUE
+from onceflow.observe.node_monitoring import MemberRole
+from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
 from reference.markdown import inline, page, paragraphs, sections, table, with_code
 
 FIRSTS = {

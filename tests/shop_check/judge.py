@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 
 import duckdb
 
-from harness.postgres_server import run_sql
+from harness.databases.postgres_server import run_sql
 
 KEYS = {"customers": "customer", "orders": "order", "payments": "order", "clicks": "customer"}
 """The kinds of events, and the field that the records of each are keyed by."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 
-from onceflow.decisions.ending import RunUntil
-from onceflow.decisions.succession import Stage
+from onceflow.decisions.event_time.bounded_run import RunUntil
+from onceflow.decisions.upgrade.cutover import Stage
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition

@@ -11,10 +11,10 @@ import onceflow
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition
-from onceflow.operate.reset import ResetWish
-from onceflow.operate.reset_doing import look
-from onceflow.operate.state_by_hand import do_change, plan_change, upgrade_caveat
-from onceflow.operate.stored_rows import find_source
+from onceflow.operate.reset.execute import look
+from onceflow.operate.reset.planning import ResetWish
+from onceflow.operate.state.table_reader import find_source
+from onceflow.operate.state_edit import do_change, plan_change, upgrade_caveat
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over, roll_back
 from onceflow.operate.upgrade.rebuild_checks import RebuildChecks
 from onceflow.operate.upgrade.versions import versions_of

@@ -12,7 +12,7 @@ from onceflow_consensus.testing.simulator.engines import ENGINES
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
 from onceflow_consensus.testing.simulator.mutations import Mutation, MutationStale, mutated
 from onceflow_consensus.testing.simulator.plan import draw_plan
-from onceflow_consensus.testing.simulator.running import play, seed_that_kills
+from onceflow_consensus.testing.simulator.runner import play, seed_that_kills
 
 QUICK = (
     "majority-minus-one",

@@ -19,7 +19,8 @@ from onceflow_consensus.raft.options import RaftOptions
 from onceflow_consensus.storage import WriteRequest
 from onceflow_consensus.testing.simulator.disks import new_disk
 from onceflow_consensus.testing.simulator.engines import EngineRules
-from onceflow_consensus.testing.simulator.ledger import (
+from onceflow_consensus.testing.simulator.plan import DiskKind, draw_plan
+from onceflow_consensus.testing.simulator.safety_checker import (
     Ledger,
     Property,
     Violation,
@@ -28,7 +29,6 @@ from onceflow_consensus.testing.simulator.ledger import (
     check_own_vote,
     check_votes,
 )
-from onceflow_consensus.testing.simulator.plan import DiskKind, draw_plan
 
 BEGUN = RaftSnapshot(1, 1, configuration_of(frozenset({1, 2, 3})))
 

@@ -18,16 +18,16 @@ from onceflow_consensus.testing.simulator.__main__ import main
 from onceflow_consensus.testing.simulator.disks import new_disk
 from onceflow_consensus.testing.simulator.engines import ENGINES
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
-from onceflow_consensus.testing.simulator.ledger import Ledger, Machine, Property, Violation
 from onceflow_consensus.testing.simulator.mutations import mutated
 from onceflow_consensus.testing.simulator.plan import DiskKind, draw_plan
-from onceflow_consensus.testing.simulator.running import (
+from onceflow_consensus.testing.simulator.runner import (
     numbers_of,
     play,
     ranges,
     shrink,
     sweep_here,
 )
+from onceflow_consensus.testing.simulator.safety_checker import Ledger, Machine, Property, Violation
 
 SEEDS = 30
 STEPS = 500

@@ -35,7 +35,7 @@ class _Noun(NamedTuple):
 
 NOUNS: dict[str, _Noun] = {
     "try": _Noun(
-        "onceflow.cli.trying", "Run an application on records from a file, without Kafka."
+        "onceflow.cli.try_command", "Run an application on records from a file, without Kafka."
     ),
     "simulate": _Noun(
         "onceflow.cli.simulate", "Find mistakes in an application with simulated crashes."

@@ -32,7 +32,7 @@ def pause(app_path: AppPath, agent: Name, broker: BrokerOption = None, by: ByOpt
 
     Example: onceflow agent pause shop:app add
     """
-    from onceflow.operate.pausing import Pause, tell_workers
+    from onceflow.operate.agent_pause import Pause, tell_workers
 
     name = tell_workers(operated_app(app_path, broker), agent, Pause.BEGINS, by)
     say(f"{name} is paused; running workers apply the change within {TOPICS_LOOK_S:.0f} s")
@@ -44,7 +44,7 @@ def resume(app_path: AppPath, agent: Name, broker: BrokerOption = None, by: ByOp
 
     Example: onceflow agent resume shop:app add
     """
-    from onceflow.operate.pausing import Pause, tell_workers
+    from onceflow.operate.agent_pause import Pause, tell_workers
 
     name = tell_workers(operated_app(app_path, broker), agent, Pause.ENDS, by)
     say(f"{name} is resumed; running workers apply the change within {TOPICS_LOOK_S:.0f} s")

@@ -18,7 +18,7 @@ from onceflow.cli.replay import CallsOption, replayed_again, telling, within_his
 from onceflow.cli.target import AppPath, BrokerOption, operated_app
 
 if TYPE_CHECKING:
-    from onceflow.operate.audit import Audit
+    from onceflow.operate.replay.audit import Audit
 
 app = typer.Typer()
 
@@ -60,11 +60,11 @@ def audit(
     """
     from onceflow.observe.catalogue import AUDIT_DIFFERENCES, AUDIT_TIMESTAMP
     from onceflow.observe.logs import configure
-    from onceflow.observe.textfile import write_textfile
-    from onceflow.operate.audit import audit as audited
-    from onceflow.operate.audit import document_of
-    from onceflow.operate.past import read_past
-    from onceflow.operate.replay import Wish
+    from onceflow.observe.textfile_exporter import write_textfile
+    from onceflow.operate.replay.audit import audit as audited
+    from onceflow.operate.replay.audit import document_of
+    from onceflow.operate.replay.runner import Wish
+    from onceflow.operate.replay.state_history import read_past
 
     os.nice(10)
     found = operated_app(app_path, broker)
@@ -90,7 +90,7 @@ def audit(
 
 
 def _print(result: Audit) -> None:
-    from onceflow.cli.records_shown import text_of
+    from onceflow.cli.record_output import text_of
 
     span = f"{shown_moment(result.from_ms)} to {shown_moment(result.until_ms)}"
     print_text(f"{span}: changed entries compared: {sum(result.rows.values()):,}")

@@ -11,10 +11,10 @@ import typer
 from onceflow.cli.option_groups import OutputOption, with_options
 from onceflow.cli.printing import print_result, wide_console
 from onceflow.cli.target import MaybeAppPath, TargetOptions, with_names
-from onceflow.texts import on_one_line
+from onceflow.safe_text import on_one_line
 
 if TYPE_CHECKING:
-    from onceflow.operate.check_rules import CheckReport
+    from onceflow.operate.check.rules import CheckReport
 
 app = typer.Typer()
 
@@ -61,7 +61,7 @@ def check(
 
     Example: onceflow check --broker localhost:9092 -o json
     """
-    from onceflow.operate.check_asking import Attempt, run_checks
+    from onceflow.operate.check.collect import Attempt, run_checks
 
     wanted = {Attempt.TRANSACTION: probe, Attempt.SINKS: sinks}
     attempts = frozenset(each for each, is_wanted in wanted.items() if is_wanted)

@@ -72,8 +72,8 @@ def demo(
     """
     if context.invoked_subcommand is not None:
         return
+    from onceflow.demo.fault_injection import Breakage
     from onceflow.demo.run import Plan, run_demo
-    from onceflow.demo.sabotage import Breakage
 
     # A broker that lives for a minute or two would spend most of it on compiling itself well.
     os.environ.setdefault("JAVA_TOOL_OPTIONS", "-XX:TieredStopAtLevel=1")
@@ -117,7 +117,7 @@ def publish(
 
     Example: onceflow demo publish --broker localhost:9092 --rate 500
     """
-    from onceflow.demo.publish import PacedPlan, publish_paced
+    from onceflow.demo.input_producer import PacedPlan, publish_paced
     from onceflow.kafka.configuration import ClientConfig
 
     asyncio.run(publish_paced(ClientConfig(broker), PacedPlan(flights, rate, seed), say))

@@ -37,7 +37,7 @@ def dev(
     Example: onceflow dev shop:app
     """
     from onceflow.localkafka.cluster import LocalKafka, directory_for
-    from onceflow.supervisor.fleet import Fleet, supervise_hosted
+    from onceflow.supervisor.worker_supervisor import Fleet, supervise_hosted
 
     settings = effective_settings(processes=processes)
     with LocalKafka(directory_for(None, port), port=port, progress=_tell) as kafka:

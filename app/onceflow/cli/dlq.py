@@ -30,8 +30,8 @@ from onceflow.cli.target import AppPath, BrokerOption, operated_app
 from onceflow.errors import ConfigError, OnceflowError
 
 if TYPE_CHECKING:
-    from onceflow.operate.dead_letters import Letter, LetterBox, LetterId
-    from onceflow.operate.dead_letters_replay import Planned
+    from onceflow.operate.dlq.dead_letters import Letter, LetterBox, LetterId
+    from onceflow.operate.dlq.redrive import Planned
 
 _SECONDS = range(10**9, 10**10)
 """Times since 2001 in seconds. As milliseconds they would be in 1970."""
@@ -141,7 +141,7 @@ def list_letters(
 
     Example: onceflow dlq list shop:app --since 2h
     """
-    from onceflow.cli.records_shown import print_letters, summary_of
+    from onceflow.cli.record_output import print_letters, summary_of
 
     box = _box_of(operated_app(app_path, broker), chosen.of)
     kept: deque[Letter] = deque(maxlen=limit)
@@ -185,9 +185,9 @@ def show(
 
     Example: onceflow dlq show shop:app 0:12
     """
-    from onceflow.cli.records_shown import document_of_letter
-    from onceflow.cli.txn_doing import print_document
-    from onceflow.operate.schemas import decoded_parts
+    from onceflow.cli.record_output import document_of_letter
+    from onceflow.cli.txn_actions import print_document
+    from onceflow.operate.schema_decoding import decoded_parts
 
     wanted = read_place(place)
     found = operated_app(app_path, broker)
@@ -246,9 +246,9 @@ def replay(
 
     Example: onceflow dlq replay shop:app --error KeyError --since 2h --execute
     """
-    from onceflow.cli.records_shown import document_of_replay, print_replay, said_of_late
-    from onceflow.operate.dead_letters import Replayed, find_late
-    from onceflow.operate.dead_letters_replay import (
+    from onceflow.cli.record_output import document_of_replay, print_replay, said_of_late
+    from onceflow.operate.dlq.dead_letters import Replayed, find_late
+    from onceflow.operate.dlq.redrive import (
         Readiness,
         cutover_in_progress,
         ensure_notes,
@@ -312,8 +312,8 @@ def _plan(
     ``named`` are the only letters that are meant; empty for all.
     """
     from onceflow.engine.runtime.runtime import runtime_of
-    from onceflow.engine.runtime.topology import without_reader
-    from onceflow.operate.dead_letters_replay import original_of, partition_counts, plan_replay
+    from onceflow.engine.runtime.topology_description import without_reader
+    from onceflow.operate.dlq.redrive import original_of, partition_counts, plan_replay
 
     notes, routing = box.notes(), box.shared
 
@@ -370,7 +370,7 @@ def _tell_of_the_rest(document: dict[str, Any], named: Collection[LetterId]) -> 
 
 def read_place(text: str) -> LetterId:
     """Parse ``PARTITION:OFFSET``."""
-    from onceflow.operate.dead_letters import LetterId
+    from onceflow.operate.dlq.dead_letters import LetterId
 
     what = "dead-letter record id (PARTITION:OFFSET, as shown by 'onceflow dlq list')"
     number, offset = parts_of(text, r"([0-9]+):([0-9]+)", what)
@@ -379,7 +379,7 @@ def read_place(text: str) -> LetterId:
 
 def _box_of(found: Any, version: str | None = None) -> LetterBox:
     """Open the dead-letter topic of an application. Say so if it does not exist."""
-    from onceflow.operate.dead_letters import open_letter_box
+    from onceflow.operate.dlq.dead_letters import open_letter_box
 
     box = asyncio.run(open_letter_box(found, version))
     if box.topic_id is None:

@@ -15,7 +15,7 @@ from onceflow.cli.printing import print_result, print_table, print_text, say
 from onceflow.cli.target import MaybeAppPath, TargetOptions
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX
-from onceflow.texts import duration, moment
+from onceflow.safe_text import duration, moment
 
 if TYPE_CHECKING:
     from onceflow.operate.lag import LagReport, LastCommit, PartitionLag

@@ -74,7 +74,7 @@ def transfer(
 
     Example: onceflow meta transfer 2
     """
-    from onceflow.cli.meta_asking import run
+    from onceflow.cli.meta_requests import run
     from onceflow_consensus.transport.codec import Transfer
 
     run(connection, lambda client: client.ask(lambda number: Transfer(number, peer_id)))
@@ -205,7 +205,7 @@ def remove(connection: Connection, peer_id: MemberId) -> None:
 def _change(
     connection: Connection, op: str, peer_id: int, peer: object = "", client: object = ""
 ) -> None:
-    from onceflow.cli.meta_asking import run
+    from onceflow.cli.meta_requests import run
     from onceflow_consensus.raft.confchange import ChangeOp
     from onceflow_consensus.transport.codec import ChangeMember
 
@@ -217,7 +217,7 @@ def _change(
 
 def ask_status(connection: Connection) -> dict[str, Any]:
     """Return the status of the first member that answers."""
-    from onceflow.cli.meta_asking import run
+    from onceflow.cli.meta_requests import run
     from onceflow.coordinator.client import ROLES
     from onceflow_consensus.transport.codec import GetStatus
 

@@ -14,9 +14,9 @@ from contextlib import aclosing
 from itertools import cycle
 from pathlib import Path
 
-from onceflow.cli.meta_asking import answers_of, run
 from onceflow.cli.meta_options import Connection, told
-from onceflow.coordinator.group_machine import GroupMachine
+from onceflow.cli.meta_requests import answers_of, run
+from onceflow.coordinator.cluster_state_machine import GroupMachine
 from onceflow.errors import ConfigError, DataAtRisk, Unreachable
 from onceflow_consensus.client import GroupClient
 from onceflow_consensus.errors import ConsensusError, GroupUnreachable

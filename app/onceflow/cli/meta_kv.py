@@ -13,7 +13,7 @@ import typer
 from onceflow.cli.meta_options import Connection
 from onceflow.cli.option_groups import OutputOption, with_options
 from onceflow.cli.printing import print_json, print_text, say
-from onceflow.texts import on_one_line, readable
+from onceflow.safe_text import on_one_line, readable
 
 if TYPE_CHECKING:
     from onceflow_consensus.client import GroupClient
@@ -186,7 +186,7 @@ def scan(
 
 
 def _write(connection: Connection, command: Command, output: OutputOption) -> None:
-    from onceflow.cli.meta_asking import run
+    from onceflow.cli.meta_requests import run
     from onceflow_consensus import kv
 
     async def submit(client: GroupClient) -> tuple[int, bytes]:
@@ -220,7 +220,7 @@ def _read(
     max_age_ms: int = 0,
 ) -> tuple[int, Answer]:
     """Return the log index of the answer, and the answer, which has to be a ``wanted`` one."""
-    from onceflow.cli.meta_asking import run
+    from onceflow.cli.meta_requests import run
     from onceflow_consensus.kv import decode_response, encode_query
     from onceflow_consensus.transport.codec import Consistency
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from onceflow.cli.option_groups import parts_of
-from onceflow.coordinator.reaching import (
+from onceflow.coordinator.connection_options import (
     DEFAULT_CLUSTER,
     TLS_FILES,
     options_of,
@@ -23,7 +23,7 @@ from onceflow.coordinator.reaching import (
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.http.protection import Protection
+    from onceflow.http.access_control import Protection
     from onceflow_consensus.client import ClientOptions
     from onceflow_consensus.server.options import ServerOptions
     from onceflow_consensus.transport.addresses import MemberAddresses
@@ -217,7 +217,7 @@ class Serving:
 
     def protection(self) -> Protection:
         """Return the protection of the ``--http`` address."""
-        from onceflow.http.protection import Protection
+        from onceflow.http.access_control import Protection
         from onceflow.settings import HttpExposure
 
         return Protection.of(

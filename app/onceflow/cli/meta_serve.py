@@ -19,8 +19,8 @@ from typing import Any, cast
 from onceflow.cli.meta_options import HTTP_OFF, told
 from onceflow.cli.printing import say
 from onceflow.coordinator.client import LEARNER, recorded_row
-from onceflow.coordinator.group_machine import GroupMachine
-from onceflow.coordinator.vocabulary import (
+from onceflow.coordinator.cluster_state_machine import GroupMachine
+from onceflow.coordinator.messages import (
     ListTransactions,
     Transactions,
     TxnStanding,
@@ -28,11 +28,10 @@ from onceflow.coordinator.vocabulary import (
     encode_query,
 )
 from onceflow.errors import ConfigError
-from onceflow.http.protection import Protection
+from onceflow.http.access_control import Protection
 from onceflow.http.server import AddressOrigin, HttpAddress, HttpServer, Served
 from onceflow.limits import PAGE_ROWS_MAX
-from onceflow.observe.board import InDoubtRow, MemberRow, Rows
-from onceflow.observe.member import (
+from onceflow.observe.node_monitoring import (
     Durations,
     MemberFacts,
     MemberIdentity,
@@ -40,6 +39,7 @@ from onceflow.observe.member import (
     MemberSeen,
     MemberView,
 )
+from onceflow.observe.status_snapshot import InDoubtRow, MemberRow, Rows
 from onceflow.state.directory import require_writable
 from onceflow_consensus.limits import KEPT_LOG_ENTRIES
 from onceflow_consensus.replica import Replica, start_replica
@@ -78,7 +78,7 @@ def _traced(trace: Path | None) -> Generator[Callable[..., Replica]]:
     if trace is None:
         yield start_replica
         return
-    from onceflow_consensus.tracing.starting import TraceFile, start_traced_replica
+    from onceflow_consensus.tracing.factory import TraceFile, start_traced_replica
 
     try:
         file = TraceFile(trace)

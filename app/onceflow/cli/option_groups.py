@@ -15,7 +15,7 @@ from typing import Annotated, Any, Final, Literal, TypeVar, get_type_hints
 
 import typer
 
-from onceflow import texts
+from onceflow import safe_text
 from onceflow.errors import ConfigError
 
 Group = TypeVar("Group")
@@ -106,11 +106,11 @@ MOMENTS = "now, 2026-01-31T15:00:00Z, milliseconds since 1970, or an age (15m, 2
 
 def read_moment_ms(text: str) -> int:
     """Parse a time: ``now``, ISO 8601 with its zone, ms since 1970, or an age (``15m``)."""
-    ago_ms = texts.read_span_ms("0s" if text == "now" else text)
+    ago_ms = safe_text.read_span_ms("0s" if text == "now" else text)
     if ago_ms is not None:
         return max(0, now_ms() - ago_ms)
     try:
-        return texts.read_moment_ms(text)
+        return safe_text.read_moment_ms(text)
     except ValueError:
         raise ConfigError(
             f"{text!r} is not a valid time. Nothing was changed. Use 'now', ISO 8601 with a time "
@@ -120,7 +120,7 @@ def read_moment_ms(text: str) -> int:
 
 def read_span_ms(text: str) -> int:
     """Parse how long something lasts, as in ``5m``."""
-    span_ms = texts.read_span_ms(text)
+    span_ms = safe_text.read_span_ms(text)
     if not span_ms:
         raise ConfigError(
             f"{text!r} is not a valid duration. Nothing was changed. Use a positive duration such "

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 import typer
 
 from onceflow.cli.option_groups import OutputOption
-from onceflow.columns.jsontext import plain_json
-from onceflow.texts import json_of, on_one_line, readable
+from onceflow.columns.json_parsing import plain_json
+from onceflow.safe_text import json_of, on_one_line, readable
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -27,9 +27,9 @@ from onceflow.cli.target import AppPath, BrokerOption, operated_app
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.operate.past import Past
-    from onceflow.operate.replay import Replay, Result, Wish
-    from onceflow.operate.saved_replay import Change, Span
+    from onceflow.operate.replay.runner import Replay, Result, Wish
+    from onceflow.operate.replay.saved_results import Change, Span
+    from onceflow.operate.replay.state_history import Past
 
 app = typer.Typer()
 
@@ -140,9 +140,9 @@ def replay(
     Example: onceflow replay shop:app --against before.jsonl --expect totals
     """
     from onceflow.observe.logs import configure
-    from onceflow.operate.past import read_past
-    from onceflow.operate.replay import Wish
-    from onceflow.operate.saved_replay import Span, read_span
+    from onceflow.operate.replay.runner import Wish
+    from onceflow.operate.replay.saved_results import Span, read_span
+    from onceflow.operate.replay.state_history import read_past
 
     if save and against:
         raise ConfigError(
@@ -190,9 +190,9 @@ def within_history(past: Past, from_ms: int, until_ms: int) -> int:
 
 def _show(found: Any, past: Past, wish: Wish, output: OutputOption) -> int:
     """Print the results of a replay; return the exit code."""
-    from onceflow.cli.records_shown import Shown
-    from onceflow.operate.past_rows import rows_of
-    from onceflow.operate.replay import Replay
+    from onceflow.cli.record_output import Shown
+    from onceflow.operate.replay.runner import Replay
+    from onceflow.operate.replay.state_comparison import rows_of
 
     shown = Shown(output)
 
@@ -229,9 +229,9 @@ async def telling(replay: Replay, wish: Wish) -> AsyncIterator[tuple[int, list[R
 
 def _save(found: Any, past: Past, wish: Wish, span: Span, path: Path) -> None:
     """Write the results of a replay into a file."""
-    from onceflow.operate.past_rows import rows_of
-    from onceflow.operate.replay import Replay
-    from onceflow.operate.saved_replay import first_line, line_of
+    from onceflow.operate.replay.runner import Replay
+    from onceflow.operate.replay.saved_results import first_line, line_of
+    from onceflow.operate.replay.state_comparison import rows_of
 
     async def run(folder: str, file: BinaryIO) -> None:
         file.write(first_line(span))
@@ -246,7 +246,7 @@ def _save(found: Any, past: Past, wish: Wish, span: Span, path: Path) -> None:
 
 def _note_unsteady(app_path: str, span: Span, made: Path, again: Path, with_calls: object) -> None:
     """Replay once more with the inputs in the opposite order, and note what differs."""
-    from onceflow.operate.saved_replay import begin_anew, changes
+    from onceflow.operate.replay.saved_results import begin_anew, changes
 
     moments = ["--at", str(span.from_ms), "--for", f"{(span.until_ms - span.from_ms) // 1000}s"]
     calls = ["--with-calls"] if with_calls else []
@@ -272,7 +272,7 @@ def _compare(
     before: Path, after: Path, known: Span, expected: list[str], output: OutputOption
 ) -> int:
     """Print what differs; return the exit code."""
-    from onceflow.operate.saved_replay import changes
+    from onceflow.operate.replay.saved_results import changes
 
     counts = Counter[str]()
     for each in changes(before, after, {*known.unsteady, *expected}):
@@ -288,7 +288,7 @@ def _compare(
 
 
 def _text_of(change: Change) -> str:
-    from onceflow.cli.records_shown import text_of
+    from onceflow.cli.record_output import text_of
 
     result, sign = change.result, "+" if change.is_new else "-"
     if "error" in result:

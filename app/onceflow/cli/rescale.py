@@ -1,6 +1,6 @@
 """``onceflow rescale``: gives a stopped application more partitions, and moves its state.
 
-``operate.rescale`` plans it, ``operate.rescale_doing`` carries it out.
+``operate.rescale.planning`` plans it, ``operate.rescale.execute`` carries it out.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from onceflow.cli.option_groups import ExecuteOption, OutputOption, parts_of, wi
 from onceflow.cli.printing import print_result, print_table, say
 from onceflow.cli.reset import stopped_app
 from onceflow.cli.target import AppPath, BrokerOption
-from onceflow.cli.txn_reach import Endpoints, Reach, Wait
+from onceflow.cli.txn_connection import Endpoints, Reach, Wait
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.operate.rescale import RescalePlan, RescaleWish
+    from onceflow.operate.rescale.planning import RescalePlan, RescaleWish
 
 app = typer.Typer()
 
@@ -70,8 +70,8 @@ class Growing:
     timeout_s: Wait = 30.0
 
     def wish(self, topic: str) -> RescaleWish:
-        """Return the options as ``operate.rescale`` takes them."""
-        from onceflow.operate.rescale import Producers, RescaleWish, Way
+        """Return the options as ``operate.rescale.planning`` takes them."""
+        from onceflow.operate.rescale.planning import Producers, RescaleWish, Way
 
         what = "topic and partition count (TOPIC=COUNT, for example orders=32)"
         name, count = parts_of(topic, r"(.+)=([0-9]+)", what)
@@ -125,10 +125,10 @@ def rescale(
     """
     from onceflow.decisions.rescale import Stage
     from onceflow.engine.runtime.runtime import runtime_of
-    from onceflow.operate.lineage import copy_obstacles
-    from onceflow.operate.rescale import plan_rescale, refuse_rescale
-    from onceflow.operate.rescale_doing import do_rescale, look_at
-    from onceflow.operate.reset_doing import end_earlier_reset
+    from onceflow.operate.rescale.execute import do_rescale, look_at
+    from onceflow.operate.rescale.planning import plan_rescale, refuse_rescale
+    from onceflow.operate.reset.execute import end_earlier_reset
+    from onceflow.operate.upgrade_lineage import copy_obstacles
 
     wish = growing.wish(topic)
     reach = Reach(endpoints=growing.endpoints, timeout_s=growing.timeout_s)

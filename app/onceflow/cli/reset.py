@@ -1,6 +1,6 @@
 """``onceflow reset``: empties the tables of a stopped application and sets its committed offsets.
 
-``operate.reset`` plans it, ``operate.reset_doing`` carries it out.
+``operate.reset.planning`` plans it, ``operate.reset.execute`` carries it out.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from onceflow.cli.option_groups import (
 )
 from onceflow.cli.printing import print_result, print_table, print_text, say
 from onceflow.cli.target import AppPath, BrokerOption, operated_app
-from onceflow.cli.txn_reach import Endpoints, Reach, Wait
+from onceflow.cli.txn_connection import Endpoints, Reach, Wait
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 
 if TYPE_CHECKING:
-    from onceflow.operate.reset import Again, ResetPlan, ResetWish
+    from onceflow.operate.reset.planning import Again, ResetPlan, ResetWish
 
 app = typer.Typer()
 
@@ -94,8 +94,8 @@ class Begin:
     timeout_s: Wait = 30.0
 
     def wish(self) -> ResetWish:
-        """Return the options as ``operate.reset`` takes them."""
-        from onceflow.operate.reset import ResetWish, StartAt, Tables
+        """Return the options as ``operate.reset.planning`` takes them."""
+        from onceflow.operate.reset.planning import ResetWish, StartAt, Tables
 
         offsets = dict(read_place(each) for each in self.offsets or [])
         at_end = frozenset(self.at_end or [])
@@ -137,8 +137,8 @@ def reset(
     """
     from onceflow.engine.runtime.runtime import runtime_of
     from onceflow.operate.progress import counted
-    from onceflow.operate.reset import plan_reset, refuse, refuse_doubles
-    from onceflow.operate.reset_doing import do_reset, end_earlier_reset, look
+    from onceflow.operate.reset.execute import do_reset, end_earlier_reset, look
+    from onceflow.operate.reset.planning import plan_reset, refuse, refuse_doubles
     from onceflow.operate.upgrade.dead_letters import with_lineage
 
     wish = begin.wish()
@@ -173,11 +173,11 @@ def reset(
 
 def stopped_app(app_path: str, broker: str | None, reach: Reach) -> tuple[Any, list[str]]:
     """Return an application, and the ids of its unfinished transactions with two-phase sinks."""
-    from onceflow.cli.txn_doing import listed
-    from onceflow.coordinator.vocabulary import TxnStanding
+    from onceflow.cli.txn_actions import listed
+    from onceflow.coordinator.messages import TxnStanding
     from onceflow.engine.adapter.agent import Agent
     from onceflow.engine.runtime.runtime import runtime_of
-    from onceflow.operate.rescale_doing import has_guard
+    from onceflow.operate.rescale.execute import has_guard
 
     found = operated_app(app_path, broker)
     agents = found.agents.values()

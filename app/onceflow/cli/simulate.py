@@ -14,7 +14,14 @@ import typer
 from onceflow.cli.option_groups import OutputOption, with_options
 from onceflow.cli.printing import print_result, say
 from onceflow.cli.target import AppPath
-from onceflow.cli.trying import HasHeaders, KeySeparator, NullText, TimeField, form_of, place_of
+from onceflow.cli.try_command import (
+    HasHeaders,
+    KeySeparator,
+    NullText,
+    TimeField,
+    form_of,
+    place_of,
+)
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -17,12 +17,12 @@ from onceflow.cli.option_groups import (
 )
 from onceflow.cli.printing import print_records, print_result, print_table, say
 from onceflow.cli.target import AppPath, BrokerOption, operated_app
-from onceflow.cli.txn_reach import Endpoints, Reach, Wait
+from onceflow.cli.txn_connection import Endpoints, Reach, Wait
 
 if TYPE_CHECKING:
-    from onceflow.engine.tables.shapes import RowWish
-    from onceflow.http.questions import Question
-    from onceflow.operate.stored_rows import StateAnswer
+    from onceflow.engine.tables.row_layouts import RowWish
+    from onceflow.http.query_api import Question
+    from onceflow.operate.state.table_reader import StateAnswer
 
 app = typer.Typer(
     help="Read or edit entries of state tables.\n\n'get' and 'scan' show committed entries, also "
@@ -87,8 +87,8 @@ def get(
 
     Example: onceflow state get shop:app totals alice --at 2h
     """
-    from onceflow.engine.tables.shapes import RowWish, forms_of_key
-    from onceflow.http.questions import Question
+    from onceflow.engine.tables.row_layouts import RowWish, forms_of_key
+    from onceflow.http.query_api import Question
 
     wish = RowWish(keys=frozenset(forms_of_key(key)), moment_ms=part.window_ms)
     asked = Question(table, key, from_ms=part.window_ms, to_ms=part.window_ms)
@@ -114,8 +114,8 @@ def scan(
 
     Example: onceflow state scan shop:app totals --prefix al --limit 20
     """
-    from onceflow.engine.tables.shapes import RowWish, forms_of_prefix
-    from onceflow.http.questions import Question
+    from onceflow.engine.tables.row_layouts import RowWish, forms_of_prefix
+    from onceflow.http.query_api import Question
 
     wish = RowWish(prefixes=forms_of_prefix(prefix), moment_ms=part.window_ms)
     asked = Question(table, prefix=prefix, from_ms=part.window_ms, to_ms=part.window_ms)
@@ -128,15 +128,15 @@ def _show(
     found: Any, asked: Question, part: Part, wish: RowWish, output: OutputOption
 ) -> StateAnswer:
     """Ask workers for rows, or read them, and print them."""
-    from onceflow.cli.records_shown import document_of, print_rows
+    from onceflow.cli.record_output import document_of, print_rows
     from onceflow.engine.runtime.runtime import runtime_of
     from onceflow.operate.progress import progress
-    from onceflow.operate.stored_rows import ask_workers, find_source, read_state
+    from onceflow.operate.state.table_reader import ask_workers, find_source, read_state
 
     source = asyncio.run(find_source(found, asked.table, part.partition))
     answer = past = None
     if part.at_ms is not None:
-        from onceflow.operate.past import ends_at
+        from onceflow.operate.replay.state_history import ends_at
 
         past = ends_at(found, source, wish, part.at_ms)
     elif not part.changelog:
@@ -216,12 +216,12 @@ def _change(
     *,
     is_executed: bool,
 ) -> None:
-    from onceflow.cli.records_shown import text_of
+    from onceflow.cli.record_output import text_of
     from onceflow.cli.reset import stopped_app
-    from onceflow.operate.reset import ResetWish
-    from onceflow.operate.reset_doing import look
-    from onceflow.operate.state_by_hand import do_change, plan_change, upgrade_caveat
-    from onceflow.operate.stored_rows import find_source
+    from onceflow.operate.reset.execute import look
+    from onceflow.operate.reset.planning import ResetWish
+    from onceflow.operate.state.table_reader import find_source
+    from onceflow.operate.state_edit import do_change, plan_change, upgrade_caveat
 
     reach = Reach(endpoints=by_hand.endpoints, timeout_s=by_hand.timeout_s)
     found, in_doubt = stopped_app(app_path, by_hand.broker, reach)

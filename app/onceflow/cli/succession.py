@@ -88,7 +88,7 @@ def succession(
 
 
 async def _done(runtime: Runtime, wish: Wish) -> dict[str, Any]:
-    from onceflow.decisions.succession import Stage
+    from onceflow.decisions.upgrade.cutover import Stage
     from onceflow.operate.upgrade.cutover import Cutover
     from onceflow.operate.upgrade.status import progress
     from onceflow.operate.upgrade.versions import versions_of

@@ -19,7 +19,7 @@ from onceflow.cli.option_groups import (
 )
 from onceflow.cli.printing import say
 from onceflow.cli.target import TargetOptions
-from onceflow.cli.trying import (
+from onceflow.cli.try_command import (
     HasHeaders,
     KeyField,
     KeySeparator,
@@ -31,7 +31,7 @@ from onceflow.cli.trying import (
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.operate.line_writing import LineForm
+    from onceflow.operate.records.line_encoder import LineForm
     from onceflow.operate.target import Target
 
 app = typer.Typer(
@@ -84,8 +84,8 @@ class Part(TargetOptions):
     ] = None
 
     def beginning(self) -> tuple[int, int | None]:
-        """Return offset and time, as `operate.topic.positions` takes them."""
-        from onceflow.kafka.changelog import LOG_END, LOG_START
+        """Return offset and time, as `operate.records.topic_io.positions` takes them."""
+        from onceflow.kafka.changelog_reader import LOG_END, LOG_START
 
         if self.offset is not None:
             if self.start is not None:
@@ -105,16 +105,16 @@ def read(part: Part, names: Names, output: OutputOption = "table") -> None:
 
     Example: onceflow topic read totals --broker localhost:9092 --follow -o json
     """
-    from onceflow.cli.records_shown import print_run
-    from onceflow.operate import topic
-    from onceflow.operate.schemas import schemas_of
+    from onceflow.cli.record_output import print_run
+    from onceflow.operate.records import topic_io
+    from onceflow.operate.schema_decoding import schemas_of
 
     target, name = _target(part, names)
-    start = asyncio.run(topic.positions(target, name, part.partition, *part.beginning()))
+    start = asyncio.run(topic_io.positions(target, name, part.partition, *part.beginning()))
     limit = part.limit if part.limit or part.follow else RECORDS_SHOWN
     left = sys.maxsize if limit is None else limit
     with schemas_of(target, name) as schemas:
-        for runs in topic.read(target, start, is_followed=part.follow):
+        for runs in topic_io.read(target, start, is_followed=part.follow):
             for run in runs:
                 shown = list(islice(range(len(run)), left))
                 print_run(run, shown, output, schemas)
@@ -159,12 +159,12 @@ def send(
 
 
 async def _send(target: Target, name: str, file: str | None, form: LineForm) -> None:
-    from onceflow.operate import topic
+    from onceflow.operate.records import topic_io
 
     counts = [0]
     try:
         async with lines_in(file, name) as arrivals:
-            await topic.send(target, name, arrivals, form, counts.append, say)
+            await topic_io.send(target, name, arrivals, form, counts.append, say)
     finally:
         say(f"records sent to {name}: {counts[-1]}")
 

@@ -13,8 +13,8 @@ from onceflow.cli.target import AppPath, TargetOptions, runtime_at, with_names
 from onceflow.errors import OnceflowError
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.topology import TableNode, TopicNode, Topology
-    from onceflow.operate.past_cost import PastCost
+    from onceflow.engine.runtime.topology_description import TableNode, TopicNode, Topology
+    from onceflow.operate.state_history_cost import PastCost
     from onceflow.operate.topology import Resources
 
 app = typer.Typer()
@@ -66,7 +66,7 @@ def topology(
 
     Example: onceflow topology shop:app --resources -o commands --principal User:shop
     """
-    from onceflow.engine.runtime.topology import topology_of
+    from onceflow.engine.runtime.topology_description import topology_of
     from onceflow.operate.topology import commands_of, mermaid_of, resources_of, with_prefixes
 
     runtime = with_names(runtime_at(app_path))
@@ -93,7 +93,7 @@ def topology(
 
 def _cost(app_path: str, found: Topology, keep_ms: int) -> PastCost | None:
     """Return what the kept past costs; say why if Kafka does not answer."""
-    from onceflow.operate.past_cost import past_cost
+    from onceflow.operate.state_history_cost import past_cost
 
     try:
         config = TargetOptions().answering(app_path).config

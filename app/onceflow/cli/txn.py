@@ -14,7 +14,7 @@ import typer
 from onceflow.cli.option_groups import ByOption, OutputOption, with_options
 from onceflow.cli.printing import print_result, say
 from onceflow.cli.target import AppPath, runtime_at
-from onceflow.cli.txn_reach import Reach
+from onceflow.cli.txn_connection import Reach
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 
@@ -65,8 +65,8 @@ def list_transactions(
 
     Example: onceflow txn list --app shop:app
     """
-    from onceflow.cli.txn_doing import listed, print_transactions
-    from onceflow.coordinator.vocabulary import TxnStanding
+    from onceflow.cli.txn_actions import listed, print_transactions
+    from onceflow.coordinator.messages import TxnStanding
 
     found = None if app_path is None else runtime_at(app_path).app
     standings = [each for each in TxnStanding if ended or each is not TxnStanding.ENDED]
@@ -94,7 +94,7 @@ def show(
 
     Example: onceflow txn show 7@cGF5bWVudHM --app shop:app
     """
-    from onceflow.cli.txn_doing import print_document, read_id, shown
+    from onceflow.cli.txn_actions import print_document, read_id, shown
 
     branch = read_id(transaction)
     found = None if app_path is None else runtime_at(app_path).app
@@ -141,7 +141,7 @@ def resolve(
 
     Example: onceflow txn resolve shop:app 7@cGF5bWVudHM commit
     """
-    from onceflow.cli.txn_doing import Resolving, print_document, read_id
+    from onceflow.cli.txn_actions import Resolving, print_document, read_id
     from onceflow.operate.resolve_transaction import TxnVerdict
 
     found = runtime_at(app_path).app
@@ -165,7 +165,7 @@ def end_forgotten(app_path: AppPath, output: OutputOption = "table") -> None:
 
     Example: onceflow txn end-forgotten shop:app
     """
-    from onceflow.cli.txn_doing import print_document
+    from onceflow.cli.txn_actions import print_document
 
     ended, remarks, failures = asyncio.run(_end_forgotten(app_path))
     document = {f"{p.topic}-{p.number}": _ENDS[ended[p]] for p in sorted(ended)}
@@ -181,7 +181,7 @@ async def _end_forgotten(
     app_path: str,
 ) -> tuple[dict[Partition, bool], list[str], list[OnceflowError]]:
     """Return the repaired partitions, remarks for the operator, and what could not be repaired."""
-    from onceflow.kafka.forgotten import TRANSACTION_LOG, Budget, has_transaction_log
+    from onceflow.kafka.hanging_transactions import TRANSACTION_LOG, Budget, has_transaction_log
 
     clients = runtime_at(app_path).clients
     if not await has_transaction_log(clients.admin):

@@ -11,9 +11,9 @@ import typer
 
 from onceflow.cli.option_groups import with_options
 from onceflow.cli.target import AppPath, effective_settings
-from onceflow.elsewhere import INTO
 from onceflow.errors import ConfigError
 from onceflow.limits import WORKER_PROCESSES_MAX
+from onceflow.name_suffix import INTO
 
 app = typer.Typer()
 
@@ -154,13 +154,13 @@ def worker(
     os.environ.update(beside.variables())  # The application's module reads its settings itself.
     settings = effective_settings(processes=processes)
     if settings.processes == 1:
-        from onceflow.decisions.ending import RunUntil
-        from onceflow.supervisor.hosting import run_alone
+        from onceflow.decisions.event_time.bounded_run import RunUntil
+        from onceflow.supervisor.embedded_coordinator import run_alone
 
         until = RunUntil.CLOSED if until_end else RunUntil.STOPPED
         raise typer.Exit(run_alone(app_path, log_level, until))
 
-    from onceflow.supervisor.fleet import Fleet, supervise_hosted
+    from onceflow.supervisor.worker_supervisor import Fleet, supervise_hosted
 
     fleet = Fleet(app_path, log_level, settings, os.environ, is_bounded=until_end)
     raise typer.Exit(supervise_hosted(fleet))

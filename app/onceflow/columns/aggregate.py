@@ -24,9 +24,19 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from onceflow.columns.aggregate_rows import Kind, RowCodec, arrow_of_kind, window_prefix
+from onceflow.columns.aggregate_spec import (
+    AggregateSpec,
+    ChangedWindows,
+    OutputColumn,
+    Run,
+    json_object,
+    key_at_start,
+)
 from onceflow.columns.arrow import ArrowTable, load_whole, pa, pc
+from onceflow.columns.column_extraction import Chunk, RecordReader, joined
 from onceflow.columns.grouping import Panes, few_windows, grouped, regrouped, sum_without_loss
-from onceflow.columns.merging import (
+from onceflow.columns.window_merge import (
     Windows,
     listed,
     merged_columns,
@@ -36,17 +46,7 @@ from onceflow.columns.merging import (
     stored_windows,
     window_columns,
 )
-from onceflow.columns.reading import Chunk, RecordReader, joined
-from onceflow.columns.rows import Kind, RowCodec, arrow_of_kind, window_prefix
-from onceflow.columns.spec import (
-    AggregateSpec,
-    ChangedWindows,
-    OutputColumn,
-    Run,
-    json_object,
-    key_at_start,
-)
-from onceflow.decisions.grace import Closed
+from onceflow.decisions.event_time.grace_period import Closed
 from onceflow.errors import invariant
 from onceflow.limits import CACHED_WINDOW_ROWS_MAX, FEW_RECORDS_MAX, UNFOLDED_RECORDS_MAX
 

@@ -16,10 +16,10 @@ from operator import attrgetter
 from typing import Any, cast
 
 from onceflow.columns.arrow import ArrowArray, ArrowBatch, ArrowField, ArrowSchema, ArrowType, pa
-from onceflow.columns.jsonrows import JsonRows, ValueRows, decoded, json_decoder
-from onceflow.columns.jsontext import read_time
-from onceflow.columns.moments import is_digits, ms_of
-from onceflow.columns.schema import RecordFields, python_type
+from onceflow.columns.arrow_schema import RecordFields, python_type
+from onceflow.columns.json_decoding import JsonRows, ValueRows, decoded, json_decoder
+from onceflow.columns.json_parsing import read_time
+from onceflow.columns.timestamps import is_digits, ms_of
 from onceflow.errors import ColumnDecodeError, ConfigError
 
 KEY_COLUMN, VALUE_COLUMN = "_key", "_value"

@@ -24,13 +24,13 @@ from itertools import compress
 from math import gcd
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from onceflow.columns.aggregate_rows import Kind
 from onceflow.columns.arrow import ArrowArray, ArrowTable, ArrowType, pa, pc
-from onceflow.columns.merging import Windows, runs_of, store_keys_of
-from onceflow.columns.rows import Kind
+from onceflow.columns.window_merge import Windows, runs_of, store_keys_of
 from onceflow.limits import EVENT_TIME_MS_MAX
 
 if TYPE_CHECKING:
-    from onceflow.columns.reading import Chunk
+    from onceflow.columns.column_extraction import Chunk
 
 
 def sum_without_loss() -> ArrowType:

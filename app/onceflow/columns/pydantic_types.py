@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from onceflow.columns.jsontext import (
+from onceflow.columns.json_parsing import (
     ExactFloat,
     exact_text,
     map_exact_floats,

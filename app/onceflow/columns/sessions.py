@@ -1,8 +1,9 @@
 """Columnar sessions: batches in, changed and ended sessions out once per epoch.
 
-`decisions.sessions` says which records belong together. A fold first makes sessions of the epoch's
-records alone, key by key, in whole columns. Only these sessions are merged with the stored ones in
-Python, one by one, so that the cost depends on the number of keys, not of records.
+`decisions.event_time.session_windows` says which records belong together. A fold first makes
+sessions of the epoch's records alone, key by key, in whole columns. Only these sessions are merged
+with the stored ones in Python, one by one, so that the cost depends on the number of keys, not of
+records.
 
 Whether a record is late may depend on the records before it. So for a record behind the clock this
 is decided when its batch arrives, after all records before it.
@@ -10,7 +11,7 @@ is decided when its batch arrives, after all records before it.
 Store keys: each key has one row, under ``fe`` and then the key's bytes. It has the time of the
 key's alarm, and the open sessions. The alarm is a row of its own, whose store key begins with that
 time, as those of windows do. It may ring too early, never too late, so that a session that grows
-moves no alarm (`decisions.due`).
+moves no alarm (`decisions.event_time.firing_order`).
 """
 
 from __future__ import annotations
@@ -23,12 +24,7 @@ from dataclasses import dataclass, field, replace
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from onceflow.columns.arrow import pa, pc
-from onceflow.columns.batch import RecordBatch
-from onceflow.columns.grouping import earlier, sum_without_loss
-from onceflow.columns.merging import MERGE_NUMBERS, overflow
-from onceflow.columns.reading import Chunk, RecordReader, joined
-from onceflow.columns.rows import (
+from onceflow.columns.aggregate_rows import (
     START_BYTES,
     WORD_BYTES,
     Kind,
@@ -37,13 +33,18 @@ from onceflow.columns.rows import (
     numbers_of,
     window_prefix,
 )
-from onceflow.columns.spec import AggregateSpec, ChangedWindows
-from onceflow.decisions.spans import Span
+from onceflow.columns.aggregate_spec import AggregateSpec, ChangedWindows
+from onceflow.columns.arrow import pa, pc
+from onceflow.columns.batch import RecordBatch
+from onceflow.columns.column_extraction import Chunk, RecordReader, joined
+from onceflow.columns.grouping import earlier, sum_without_loss
+from onceflow.columns.window_merge import MERGE_NUMBERS, overflow
+from onceflow.decisions.event_time.timer_index import Span
 from onceflow.errors import TaskCorrupted
 from onceflow.limits import FEW_RECORDS_MAX, UNFOLDED_RECORDS_MAX
 
 if TYPE_CHECKING:
-    from onceflow.decisions.sessions import SessionWindows
+    from onceflow.decisions.event_time.session_windows import SessionWindows
 
 ROWS_FROM: Final = b"\xfe"
 """The beginning of the store keys of all rows; those of all alarms come before."""

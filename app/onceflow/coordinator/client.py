@@ -19,8 +19,8 @@ from typing import Self, TypeVar, cast
 
 import msgspec
 
-from onceflow.coordinator.reaching import told
-from onceflow.coordinator.vocabulary import (
+from onceflow.coordinator.connection_options import told
+from onceflow.coordinator.messages import (
     Alarm,
     Alarms,
     Answer,
@@ -48,7 +48,7 @@ from onceflow.coordinator.vocabulary import (
 )
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.limits import GROUP_LOOK_TRY_S, PAGE_ROWS_MAX
-from onceflow.observe.board import InDoubtRow, MemberRow, shortened
+from onceflow.observe.status_snapshot import InDoubtRow, MemberRow, shortened
 from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.errors import ConsensusError, SessionLost
 from onceflow_consensus.transport.addresses import Address, parse_address

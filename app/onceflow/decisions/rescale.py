@@ -89,7 +89,7 @@ class Growth:
             the command.
         topics: those that grow together.
         forms: by table, how to get the key of a record from that of its row: a name of
-            ``operate.rescale_rows.FORMS`` or ``module:function``. Empty until rows move.
+            ``operate.rescale.row_migration.FORMS`` or ``module:function``. Empty until rows move.
         copied: of the partitions that were begun.
         earlier: topics that grew before, and not this time.
         owners: the last workers before the rows moved, by their incarnations; only once they have.

@@ -25,21 +25,9 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from onceflow.demo.changes import Changes
-from onceflow.demo.course import Course, off_loop
-from onceflow.demo.names import (
-    APP_ID,
-    FLIGHTS,
-    FORMER_ID,
-    PARTITIONS,
-    POSTGRES,
-    REPORTS,
-    WEATHER,
-    WINDOWS,
-    partitions_of,
-)
-from onceflow.demo.postgres_place import PostgresPlace, find_place
-from onceflow.demo.publish import (
+from onceflow.demo.expected_results import Truth, compute_truth
+from onceflow.demo.fault_injection import Breakage, write_stale_rows
+from onceflow.demo.input_producer import (
     FlightRow,
     WeatherRow,
     data_directory,
@@ -52,10 +40,22 @@ from onceflow.demo.publish import (
     read_planes,
     read_weather,
 )
-from onceflow.demo.sabotage import Breakage, write_stale_rows
-from onceflow.demo.truth import Truth, compute_truth
+from onceflow.demo.kill_schedule import Course, off_loop
+from onceflow.demo.names import (
+    APP_ID,
+    FLIGHTS,
+    FORMER_ID,
+    PARTITIONS,
+    POSTGRES,
+    REPORTS,
+    WEATHER,
+    WINDOWS,
+    partitions_of,
+)
+from onceflow.demo.postgres_schema import PostgresPlace, find_place
+from onceflow.demo.progress_display import Display, Watch
+from onceflow.demo.upgrade_and_rescale import Changes
 from onceflow.demo.verify import Findings, verify
-from onceflow.demo.watch import Display, Watch
 from onceflow.demo.workers import Cast, Casting, cast_of, group_of_three
 from onceflow.errors import ConfigError
 from onceflow.kafka.admin import Admin

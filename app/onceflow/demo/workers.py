@@ -19,11 +19,11 @@ from pathlib import Path
 
 import orjson
 
+from onceflow.demo.fault_injection import VARIABLE, Breakage
 from onceflow.demo.names import FLIGHTS, VERSION
-from onceflow.demo.sabotage import VARIABLE, Breakage
 from onceflow.errors import OnceflowError
-from onceflow.localkafka.guard import Tie, guarded
-from onceflow.localkafka.plan import free_ports
+from onceflow.localkafka.child_process import Tie, guarded
+from onceflow.localkafka.cluster_config import free_ports
 
 STOP_S = 40.0
 """Seconds that a worker may take to drain and commit: its transaction timeout and some more."""
@@ -201,7 +201,9 @@ def _rescale_process(
     """``onceflow rescale``, which gives the application so many partitions."""
     command = [*_ONCEFLOW]
     if breakage is Breakage.MISPLACE:
-        command[-1] = f"from onceflow.demo.sabotage import misplace; misplace(); {command[-1]}"
+        command[-1] = (
+            f"from onceflow.demo.fault_injection import misplace; misplace(); {command[-1]}"
+        )
     command += ["rescale", _APP, f"{FLIGHTS}={count}", "--settle=0", "--execute"]
     command += [f"--record-key=by-weather={_APP.partition(':')[0]}:route_of"]
     for table in ("never-departed", "hourly", "aircraft", "skies"):  # short runs have few rows
@@ -248,7 +250,7 @@ def cast_of(
     """Return the processes, none of them started but the members."""
     app_path, breakage = _APP, wanted.breakage
     if breakage is not None and breakage not in {Breakage.STALE, Breakage.MISPLACE}:
-        app_path = "onceflow.demo.sabotage:app"
+        app_path = "onceflow.demo.fault_injection:app"
         environ = {**environ, VARIABLE: breakage.value}
     new = {**environ, VERSION: "2"}
     return Cast(

@@ -24,9 +24,9 @@ from typing import Any, cast
 from urllib.parse import parse_qsl, unquote
 
 from onceflow.errors import Unanswered
-from onceflow.http.asked import Asked, Outcome
-from onceflow.http.questions import Question
-from onceflow.interpreter import prompt_threads
+from onceflow.gil_switch_interval import prompt_threads
+from onceflow.http.query_api import Question
+from onceflow.http.query_handoff import Asked, Outcome
 from onceflow.limits import (
     HTTP_LINE_BYTES_MAX,
     HTTP_REQUEST_S_MAX,
@@ -34,7 +34,7 @@ from onceflow.limits import (
     STATE_ANSWER_S,
     STATE_GATHERED_S,
 )
-from onceflow.texts import json_of
+from onceflow.safe_text import json_of
 
 SAFETY = {
     "Cache-Control": "no-store",

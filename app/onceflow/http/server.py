@@ -29,9 +29,7 @@ from aiohttp import web
 
 from onceflow import limits
 from onceflow.errors import ConfigError, Unanswered
-from onceflow.http.asked import Answering, Asked, Crossing, Outcome
-from onceflow.http.page import CONTENT_TYPE, render, security_policy
-from onceflow.http.protection import (
+from onceflow.http.access_control import (
     CHALLENGE,
     MISDIRECTED,
     REFUSAL,
@@ -39,7 +37,8 @@ from onceflow.http.protection import (
     ROWS_REFUSAL,
     Protection,
 )
-from onceflow.http.questions import Question
+from onceflow.http.query_api import Question
+from onceflow.http.query_handoff import Answering, Asked, Crossing, Outcome
 from onceflow.http.row_connection import (
     BUSY,
     SAFETY,
@@ -48,14 +47,15 @@ from onceflow.http.row_connection import (
     headers_of,
     reply_to,
 )
-from onceflow.observe.board import WorkerDocument
-from onceflow.observe.events import LogEvent
+from onceflow.http.status_page import CONTENT_TYPE, render, security_policy
 from onceflow.observe.health import Health, HealthVerdict
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.observe.member import MemberDocument
 from onceflow.observe.metrics import EXPOSITION_CONTENT_TYPE
+from onceflow.observe.node_monitoring import MemberDocument
+from onceflow.observe.status_snapshot import WorkerDocument
+from onceflow.safe_text import json_of
 from onceflow.settings import host_port
-from onceflow.texts import json_of
 
 log = EventLogger(__name__)
 

@@ -32,9 +32,7 @@ from onceflow import limits
 from onceflow.environment import env
 from onceflow.errors import ConfigError, DataAtRisk, TopologyError, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.errors import Connection
-from onceflow.kafka.queries import (
+from onceflow.kafka.blocking_requests import (
     EARLIEST,
     LATEST,
     OFFSETS,
@@ -46,6 +44,8 @@ from onceflow.kafka.queries import (
     list_watermarks,
     operation_names,
 )
+from onceflow.kafka.configuration import ClientConfig
+from onceflow.kafka.errors import Connection
 
 __all__ = ["Admin", "TopicDescription", "Watermarks"]
 

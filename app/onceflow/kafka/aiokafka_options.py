@@ -14,7 +14,7 @@ from aiokafka.abc import AbstractTokenProvider  # pyright: ignore[reportMissingT
 
 from onceflow.errors import ConfigError
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.tokens import TokenCache
+from onceflow.kafka.oauth_tokens import TokenCache
 
 _UNSUPPORTED: Final = ("ssl.keystore.location", "ssl.engine.location")
 """Credentials that only librdkafka can load."""

@@ -20,11 +20,11 @@ from confluent_kafka import KafkaError
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.kafka.errors import is_rejected_login
-from onceflow.kafka.tokens import OIDC_PREFIX, TokenCache, source_of
-from onceflow.observe.events import LogEvent
+from onceflow.kafka.oauth_tokens import OIDC_PREFIX, TokenCache, source_of
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import redact_text
-from onceflow.texts import text_of
+from onceflow.safe_text import text_of
 
 log = EventLogger(__name__)
 

@@ -19,7 +19,7 @@ from confluent_kafka import libversion
 from onceflow.errors import ConfigError
 from onceflow.kafka.authentication import Authentication, authentication_for
 from onceflow.limits import BATCH_BYTES
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 log = EventLogger(__name__)

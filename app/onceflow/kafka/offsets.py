@@ -44,13 +44,13 @@ from typing import NamedTuple
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
 from onceflow import limits
-from onceflow.decisions.marker import NO_COMMIT_EPOCH, Handover, Marker, parse
+from onceflow.decisions.commit.marker import NO_COMMIT_EPOCH, Handover, Marker, parse
 from onceflow.environment import env, token_hex
 from onceflow.errors import DataAtRisk, OnceflowError, Unreachable
 from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition
+from onceflow.kafka.blocking_requests import OFFSETS
 from onceflow.kafka.configuration import ClientConfig, Hooks, Isolation, offsets_config
 from onceflow.kafka.errors import Connection, classified, classify, kind_of, unmasked
-from onceflow.kafka.queries import OFFSETS
 from onceflow.limits import ADMIN_AGAIN_S, ADMIN_S_MAX
 
 

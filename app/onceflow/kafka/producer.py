@@ -52,6 +52,7 @@ from onceflow.errors import (
     invariant,
 )
 from onceflow.ids import Partition
+from onceflow.kafka.blocking_requests import OFFSETS
 from onceflow.kafka.configuration import NO_HOOKS, ClientConfig, Hooks, producer_config
 from onceflow.kafka.errors import (
     Connection,
@@ -62,8 +63,7 @@ from onceflow.kafka.errors import (
     kind_of,
     unmasked,
 )
-from onceflow.kafka.plain import Delivery, PlainProducer, enqueue
-from onceflow.kafka.queries import OFFSETS
+from onceflow.kafka.idempotent_producer import Delivery, PlainProducer, enqueue
 from onceflow.kafka.records import Headers
 from onceflow.kafka.threads import CallThread
 from onceflow.limits import COMMIT_S_MAX, FENCE_S_MAX, FLUSH_S_MAX

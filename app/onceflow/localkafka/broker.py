@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from onceflow.errors import Unreachable
-from onceflow.localkafka.guard import Tie, guarded
-from onceflow.localkafka.plan import Node
+from onceflow.localkafka.child_process import Tie, guarded
+from onceflow.localkafka.cluster_config import Node
 from onceflow.localkafka.readiness import Address
 
 _PID_S = 20.0

@@ -27,9 +27,8 @@ from typing import IO, Self
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.limits import KAFKA_READY_S, KAFKA_STOP_S
 from onceflow.localkafka.broker import Broker, Launch
-from onceflow.localkafka.guard import Tie
-from onceflow.localkafka.jars import cache_directory, classpath, find_java
-from onceflow.localkafka.plan import (
+from onceflow.localkafka.child_process import Tie
+from onceflow.localkafka.cluster_config import (
     Plan,
     is_free,
     load_plan,
@@ -37,6 +36,7 @@ from onceflow.localkafka.plan import (
     save_plan,
     server_properties,
 )
+from onceflow.localkafka.jars import cache_directory, classpath, find_java
 from onceflow.localkafka.readiness import Address, answers, lists_itself, wait_ready
 
 _START_ATTEMPTS = 4

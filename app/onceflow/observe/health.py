@@ -15,11 +15,11 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
-from onceflow.decisions.succession import SILENT, Role, Stage
+from onceflow.decisions.upgrade.cutover import SILENT, Role, Stage
 from onceflow.environment import env
 from onceflow.ids import TaskId
 from onceflow.observe.redaction import redact_text
-from onceflow.texts import message_of
+from onceflow.safe_text import message_of
 
 
 class WorkerState(StrEnum):

@@ -29,9 +29,9 @@ from textwrap import indent
 from typing import Any, Final, NamedTuple, TextIO, cast
 
 from onceflow.environment import env
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.redaction import HIDDEN, is_secret, redact
-from onceflow.texts import json_of, on_one_line, readable
+from onceflow.safe_text import json_of, on_one_line, readable
 
 
 class EventLine(NamedTuple):

@@ -36,8 +36,8 @@ from onceflow.limits import GATE_WINDOW_S, METRIC_SERIES_MAX
 from onceflow.observe import catalogue
 from onceflow.observe.catalogue import MetricKind, MetricSpec, RebalanceKind, TransactionOutcome
 from onceflow.observe.health import TaskState
-from onceflow.observe.statistics import StatisticsCollector
-from onceflow.texts import utf8
+from onceflow.observe.rdkafka_metrics import StatisticsCollector
+from onceflow.safe_text import utf8
 
 OVERFLOW_LABEL = "other"
 """Value of every label of the series for measurements beyond the bound."""

@@ -21,13 +21,13 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.tables.shapes import SET_LAYOUTS
+from onceflow.engine.tables.row_layouts import SET_LAYOUTS
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import describe_group
-from onceflow.kafka.changelog import LOG_START, read_to_end
+from onceflow.kafka.changelog_reader import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig, Isolation
-from onceflow.operate.lineage import copy_obstacles
+from onceflow.operate.upgrade_lineage import copy_obstacles
 from onceflow.state.restore import KeyLayout
 from onceflow.state.set_rows import ADD, DISCARD, fold_operations, operation_key, split_row
 

@@ -19,15 +19,15 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import NamedTuple
 
-from onceflow.decisions.marker import Handover, KeptPosition, Marker, parse
-from onceflow.decisions.takeover import ResetPolicy
+from onceflow.decisions.commit.marker import Handover, KeptPosition, Marker, parse
+from onceflow.decisions.commit.takeover import ResetPolicy
 from onceflow.engine.clients.context import positions_topic, wall_ms
-from onceflow.engine.clients.positions import fold_positions, known_topics
-from onceflow.engine.runtime.topology import topology_of
+from onceflow.engine.clients.offset_backup import fold_positions, known_topics
+from onceflow.engine.runtime.topology_description import topology_of
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.admin import ABSENT, Admin, Group, describe_group
-from onceflow.kafka.changelog import next_timestamps, read_to_end
+from onceflow.kafka.changelog_reader import next_timestamps, read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import Committed, CommittedOffsets, Pending, Stability
 from onceflow.limits import ADMIN_S_MAX

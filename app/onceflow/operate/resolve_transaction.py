@@ -1,7 +1,7 @@
 """Resolves a prepared transaction by hand: collects the evidence, and ends the branches.
 
 Operators need this if no worker will do it, because the application is stopped for good or a sink
-was away. The rules are those of a takeover (`decisions.branches`):
+was away. The rules are those of a takeover (`decisions.commit.branch_recovery`):
 
 - A marker or a marker row that names the epoch proves that the epoch was committed.
 - If none names it, the epoch was not committed. This is proof only in this order: list the
@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.branches import epochs_named
-from onceflow.decisions.marker import CommittedOffset, Marker, unknown
-from onceflow.engine.clients.clients import read_by_owner
+from onceflow.decisions.commit.branch_recovery import epochs_named
+from onceflow.decisions.commit.marker import CommittedOffset, Marker, unknown
+from onceflow.engine.clients.kafka_clients import read_by_owner
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
 from onceflow.kafka.offsets import Pending

@@ -12,7 +12,7 @@ import logging
 from dataclasses import dataclass
 from typing import Any, cast
 
-from onceflow.decisions.takeover import ResetPolicy
+from onceflow.decisions.commit.takeover import ResetPolicy
 from onceflow.engine.adapter.transport import Transport
 from onceflow.engine.runtime.runtime import Runtime, runtime_of
 from onceflow.errors import ConfigError

@@ -14,12 +14,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from onceflow.engine.clients.clients import transactional_id
 from onceflow.engine.clients.context import dead_letter_topic, positions_topic
-from onceflow.engine.clients.roles import roles_id
-from onceflow.engine.runtime.topology import EdgeKind, TopicNode, TopicRole, Topology
-from onceflow.operate.dead_letters import notes_topic
-from onceflow.operate.past_cost import PastCost
+from onceflow.engine.clients.kafka_clients import transactional_id
+from onceflow.engine.clients.upgrade_role_writer import roles_id
+from onceflow.engine.runtime.topology_description import EdgeKind, TopicNode, TopicRole, Topology
+from onceflow.operate.dlq.dead_letters import notes_topic
+from onceflow.operate.state_history_cost import PastCost
 from onceflow.settings import Settings
 
 _SHAPES = {

@@ -23,7 +23,7 @@ import fastavro.read
 from fastavro.schema import SchemaParseException, UnknownType
 
 from onceflow.limits import AVRO_DECIMAL_BYTES_MAX, AVRO_EMPTY_VALUES_MAX, VALUES_PER_BYTE_MAX
-from onceflow.schemas.schema_text import UNION_TYPE, SchemaText
+from onceflow.schemas.registered_schema import UNION_TYPE, SchemaText
 
 RECORDS: Final = ("record", "error")
 WHOLE: Final = "onceflow_whole"

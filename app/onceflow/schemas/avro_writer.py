@@ -33,8 +33,8 @@ from onceflow.schemas.avro_reader import (
     read_long,
     record_names,
 )
-from onceflow.schemas.models import Model
-from onceflow.schemas.schema_text import UNION_TYPE, Form, SchemaText
+from onceflow.schemas.registered_schema import UNION_TYPE, Form, SchemaText
+from onceflow.schemas.schema_generation import Model
 
 Check: TypeAlias = Callable[[Any], object]
 """Raises ValueError, TypeError, OverflowError or struct.error for a value that would be changed."""

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 
 from onceflow.limits import AVRO_DECIMAL_BYTES_MAX
 from onceflow.schemas.avro_reader import decimal_of
-from onceflow.schemas.proto_text import decimals_option
+from onceflow.schemas.proto_parser import decimals_option
 
 Maker: TypeAlias = Callable[[Any], Any]
 """Converts a plain value for a field; raises all kinds of errors if it does not fit."""

@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError, Message
 
 from onceflow.limits import VALUES_PER_BYTE_MAX
 from onceflow.schemas.avro_reader import read_long
-from onceflow.schemas.proto_text import file_of
+from onceflow.schemas.proto_parser import file_of
 from onceflow.schemas.proto_values import (
     MessageMakers,
     MessageReaders,

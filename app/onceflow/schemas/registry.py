@@ -14,10 +14,10 @@ from uuid import UUID
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError, Unreachable
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import has_cut_login
-from onceflow.schemas.schema_text import AVRO, NO_RULES, PROTOBUF, Registered, SchemaText
+from onceflow.schemas.registered_schema import AVRO, NO_RULES, PROTOBUF, Registered, SchemaText
 
 log = EventLogger(__name__)
 

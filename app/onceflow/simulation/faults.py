@@ -15,7 +15,7 @@ from functools import partial
 from random import Random
 from typing import Final, assert_never
 
-from onceflow.decisions.crash_points import CrashPoint
+from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.limits import COMMIT_S_MAX
 from onceflow.simulation.kafka import Fate
 from onceflow.simulation.simulation import Simulation

@@ -16,7 +16,7 @@ from onceflow.environment import installed
 from onceflow.observe.logs import EventLine
 from onceflow.simulation.environment import SimulatedEnvironment
 from onceflow.simulation.kafka import Cluster, CommittedTransaction
-from onceflow.simulation.libraries import deterministic_libraries
+from onceflow.simulation.library_patches import deterministic_libraries
 from onceflow.simulation.loop import VirtualLoop
 from onceflow.simulation.scheduler import Scheduler, Thread
 from onceflow.simulation.worker import Exit, Worker

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, cast, o
 
 import msgspec
 
-from onceflow.columns.external import json_part
+from onceflow.columns.external_form import json_part
 from onceflow.decisions.outbox import Progress
 from onceflow.errors import (
     LaterVersion,

@@ -35,10 +35,10 @@ from typing import TYPE_CHECKING, Any
 from onceflow.sinks.participant import Participant
 
 if TYPE_CHECKING:
-    from onceflow.sinks.files import Files
-    from onceflow.sinks.mysql import MySQL
+    from onceflow.sinks.files.sink import Files
+    from onceflow.sinks.mysql.sink import MySQL
     from onceflow.sinks.outbox import OutboxSink
-    from onceflow.sinks.postgresql import PostgreSQL
+    from onceflow.sinks.postgresql.sink import PostgreSQL
     from onceflow.sinks.rows import Delete
     from onceflow.sinks.sqlite import SQLite
 
@@ -46,10 +46,10 @@ __all__ = ["Delete", "Files", "MySQL", "OutboxSink", "Participant", "PostgreSQL"
 
 _HOMES = {
     "Delete": "onceflow.sinks.rows",
-    "Files": "onceflow.sinks.files",
-    "MySQL": "onceflow.sinks.mysql",
+    "Files": "onceflow.sinks.files.sink",
+    "MySQL": "onceflow.sinks.mysql.sink",
     "OutboxSink": "onceflow.sinks.outbox",
-    "PostgreSQL": "onceflow.sinks.postgresql",
+    "PostgreSQL": "onceflow.sinks.postgresql.sink",
     "SQLite": "onceflow.sinks.sqlite",
 }
 

@@ -24,9 +24,9 @@ from typing import Any, Final, TypeAlias, TypeVar, cast
 import msgspec
 
 from onceflow.columns.arrow import is_columnar
-from onceflow.columns.classes import attributes_of, has_fields, is_pydantic_class
-from onceflow.columns.external import ExternalForm, Fields, columns_of, has_objects, json_part
-from onceflow.columns.parquetrows import rows_of_columns
+from onceflow.columns.external_form import ExternalForm, Fields, columns_of, has_objects, json_part
+from onceflow.columns.parquet_encoding import rows_of_columns
+from onceflow.columns.type_inspection import attributes_of, has_fields, is_pydantic_class
 from onceflow.environment import env
 from onceflow.errors import ConfigError, SerializationError
 from onceflow.sinks.participant import EncodedRows

@@ -19,9 +19,9 @@ from typing import Any, Final
 import msgspec
 
 from onceflow.decisions.outbox import Progress
-from onceflow.elsewhere import named
 from onceflow.errors import LaterVersion, ParticipantUnavailable, RowsRefused, SerializationError
 from onceflow.limits import OUTBOX_MESSAGE_BYTES_MAX, OUTBOX_UNTOLD_MAX
+from onceflow.name_suffix import named
 from onceflow.sinks.gid import checked_name, derived_name
 from onceflow.sinks.outbox import OutboxRun, OutboxSink, ProgressMoved, RefusedMessage, on_refused
 from onceflow.sinks.participant import EncodedRows

@@ -29,8 +29,8 @@ from uuid import UUID
 
 import msgspec
 
-from onceflow.columns.external import json_part
-from onceflow.columns.scalars import plain_scalar
+from onceflow.columns.external_form import json_part
+from onceflow.columns.scalar_conversion import plain_scalar
 from onceflow.environment import env, token_hex
 from onceflow.errors import (
     ConfigError,

@@ -29,7 +29,7 @@ from typing import cast
 import msgspec
 import orjson
 
-from onceflow.columns.jsontext import plain_json, read_json, read_strictly
+from onceflow.columns.json_parsing import plain_json, read_json, read_strictly
 from onceflow.errors import DeserializationError
 from onceflow.state.keys import BOUNDS_BYTES, from_changelog, to_changelog
 

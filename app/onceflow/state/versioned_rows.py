@@ -1,8 +1,8 @@
 """Rows of tables with a history, in the layout of windowed tables (`keys`).
 
-`decisions.versions` determines the rows of a key. Each is a window that begins when its last
-version ends, so that old rows come first in the store. The window's end is a small number that
-stands for the level. The head lies behind all time.
+`decisions.event_time.versioned_values` determines the rows of a key. Each is a window that begins
+when its last version ends, so that old rows come first in the store. The window's end is a small
+number that stands for the level. The head lies behind all time.
 
 A row is a line of JSON with times in milliseconds since 1970, and then the encoded values, one
 after the other. A note about the key's type may stand before the head.
@@ -19,7 +19,7 @@ from typing import Final
 
 import orjson
 
-from onceflow.decisions.versions import GRAVE, Head, Node, Place, Version
+from onceflow.decisions.event_time.versioned_values import GRAVE, Head, Node, Place, Version
 from onceflow.state.keys import (
     BEHIND_S,
     BOUNDS_BYTES,

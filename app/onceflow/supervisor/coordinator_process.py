@@ -15,12 +15,12 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from onceflow.coordinator.group_machine import GroupMachine
-from onceflow.coordinator.reaching import DEFAULT_CLUSTER, told
+from onceflow.coordinator.cluster_state_machine import GroupMachine
+from onceflow.coordinator.connection_options import DEFAULT_CLUSTER, told
 from onceflow.errors import ConfigError, InvariantViolation, OnceflowError
 from onceflow.limits import COORDINATOR_HOST_STOP_S
-from onceflow.supervisor.hosting import ADDRESS_FILE, EXIT_NOT_NEEDED, HOST
-from onceflow.supervisor.lifeline import watch_lifeline
+from onceflow.supervisor.embedded_coordinator import ADDRESS_FILE, EXIT_NOT_NEEDED, HOST
+from onceflow.supervisor.parent_watchdog import watch_lifeline
 from onceflow_consensus.server import ServerOptions, run_process, start_member
 from onceflow_consensus.server.member import Member
 from onceflow_consensus.transport.addresses import Address, MemberAddresses

@@ -15,14 +15,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from onceflow.decisions.ending import RunUntil
+from onceflow.decisions.event_time.bounded_run import RunUntil
 from onceflow.environment import env
 from onceflow.errors import InvariantViolation, OnceflowError
 from onceflow.limits import STARTING_OBJECTS_MAX
 from onceflow.observe.redaction import redact_text
 from onceflow.state.directory import require_writable
-from onceflow.supervisor.lifeline import watch_lifeline
-from onceflow.supervisor.prepared import CONTROL, fork_workers
+from onceflow.supervisor.fork_server import CONTROL, fork_workers
+from onceflow.supervisor.parent_watchdog import watch_lifeline
 
 
 class _Arguments(argparse.Namespace):

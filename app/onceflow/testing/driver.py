@@ -21,18 +21,18 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any, Literal, Self, TypeVar, cast
 
-from onceflow.decisions import epoch_events as ev
-from onceflow.decisions.clocks import TaskClock
-from onceflow.decisions.ending import RunUntil
-from onceflow.decisions.marker import parse
+from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit.marker import parse
+from onceflow.decisions.event_time.bounded_run import RunUntil
+from onceflow.decisions.event_time.watermarks import TaskClock
 from onceflow.engine.adapter.joins import topic_as_read
 from onceflow.engine.adapter.topic import Topic
-from onceflow.engine.records.row_codec import ShownRows
 from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.serde.sink_row_codec import ShownRows
 from onceflow.errors import ConfigError, OnceflowError, ParticipantUnavailable
 from onceflow.ids import Partition
+from onceflow.testing.idle_partitions import note_silence
 from onceflow.testing.memory_clients import Entry, MemoryLog, MemoryPoll, Record, makers
-from onceflow.testing.silence import note_silence
 
 T = TypeVar("T")
 

@@ -23,25 +23,25 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from onceflow.engine.clients.makers import Makers
+from onceflow.engine.clients.client_factories import Makers
 from onceflow.errors import NameRefused, TopologyError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import ABSENT, Group, TopicDescription, Watermarks
-from onceflow.kafka.changelog import LOG_END, LOG_START
+from onceflow.kafka.backpressure import Flight, Flow
+from onceflow.kafka.changelog_reader import LOG_END, LOG_START
 from onceflow.kafka.configuration import ClientConfig, Hooks
-from onceflow.kafka.flight import Flight, Flow
-from onceflow.kafka.forgotten import Survey
+from onceflow.kafka.hanging_transactions import Survey
+from onceflow.kafka.idempotent_producer import Delivery
 from onceflow.kafka.membership import Assignment
 from onceflow.kafka.offsets import Committed
 from onceflow.kafka.partitioner import partition_for
-from onceflow.kafka.plain import Delivery
 from onceflow.kafka.producer import EndOutcome, EndResult
 from onceflow.kafka.records import Headers, Run
 from onceflow.kafka.threads import deliver
 
 if TYPE_CHECKING:
     from onceflow.engine.commit.membership import Membership
-    from onceflow.engine.records.intake import Intake
+    from onceflow.engine.intake.record_intake import Intake
 
 
 class Record(NamedTuple):

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Self
 
-from onceflow_consensus.client.commands import Commands, WaitingCommand
+from onceflow_consensus.client.pending_commands import Commands, WaitingCommand
 from onceflow_consensus.errors import (
     ConsensusError,
     FrameRefused,

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from onceflow_consensus.errors import InvalidOptions, MessageRefused, RefusalReason
 from onceflow_consensus.paxos import learner
+from onceflow_consensus.paxos.log_replication import handle_unreachable
 from onceflow_consensus.paxos.messages import FROM_MEMBERS, LOCAL_KINDS, PaxosKind, PaxosMessage
 from onceflow_consensus.paxos.proposer import take_over
 from onceflow_consensus.paxos.state import PaxosState, Phase
 from onceflow_consensus.paxos.step import step, tick
-from onceflow_consensus.paxos.synchronising import handle_unreachable
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.confchange import ConfChange, Configuration, encode_conf_change
 from onceflow_consensus.raft.log import StableLog

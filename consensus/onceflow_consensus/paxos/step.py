@@ -8,11 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from onceflow_consensus.paxos import acceptor, learner, proposer, reading, synchronising
+from onceflow_consensus.paxos import (
+    acceptor,
+    learner,
+    linearizable_reads,
+    log_replication,
+    proposer,
+)
 from onceflow_consensus.paxos.elections import Reply
+from onceflow_consensus.paxos.log_replication import beat, handle_accepted
 from onceflow_consensus.paxos.messages import ANSWERS, OF_A_BALLOT, Ballot, PaxosKind, PaxosMessage
 from onceflow_consensus.paxos.state import Cause, PaxosState, Phase
-from onceflow_consensus.paxos.synchronising import beat, handle_accepted
 from onceflow_consensus.raft.messages import NO_PEER
 
 Handler = Callable[[PaxosState, PaxosMessage], None]
@@ -59,12 +65,12 @@ HANDLERS: dict[PaxosKind, Handler] = {
     PaxosKind.SNAP: acceptor.handle_snapshot,
     PaxosKind.ACCEPTED: handle_accepted,
     PaxosKind.PROPOSE: proposer.handle_proposal,
-    PaxosKind.READ_INDEX: reading.handle_read,
-    PaxosKind.READ_INDEX_RESP: reading.take_answer,
-    PaxosKind.CONFIRM: reading.handle_question,
-    PaxosKind.CONFIRMED: reading.handle_confirmation,
-    PaxosKind.TRANSFER_LEADER: synchronising.handle_transfer,
-    PaxosKind.TAKE_OVER: synchronising.handle_take_over,
+    PaxosKind.READ_INDEX: linearizable_reads.handle_read,
+    PaxosKind.READ_INDEX_RESP: linearizable_reads.take_answer,
+    PaxosKind.CONFIRM: linearizable_reads.handle_question,
+    PaxosKind.CONFIRMED: linearizable_reads.handle_confirmation,
+    PaxosKind.TRANSFER_LEADER: log_replication.handle_transfer,
+    PaxosKind.TAKE_OVER: log_replication.handle_take_over,
     PaxosKind.STORAGE_APPEND_RESP: learner.handle_persisted,
     PaxosKind.STORAGE_APPLY_RESP: learner.handle_applied,
 }

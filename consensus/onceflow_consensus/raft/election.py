@@ -19,7 +19,7 @@ from onceflow_consensus.raft.messages import (
     Message,
     MessageKind,
 )
-from onceflow_consensus.raft.proposing import append_entries
+from onceflow_consensus.raft.proposals import append_entries
 from onceflow_consensus.raft.sending import broadcast_append
 from onceflow_consensus.raft.state import Cause, RaftState, Role
 

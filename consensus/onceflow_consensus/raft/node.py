@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from onceflow_consensus.errors import MessageRefused, RefusalReason, invariant
 from onceflow_consensus.quorum.majority import PeerId
-from onceflow_consensus.raft import proposing
+from onceflow_consensus.raft import proposals
 from onceflow_consensus.raft.confchange import (
     ConfChange,
     Configuration,
@@ -84,7 +84,7 @@ class RaftNode(EngineDoor[RaftState, Message]):
         step(self.state, proposal)
 
     def apply_conf_change(self, entry: Entry) -> Configuration | None:
-        return proposing.apply_conf_change(self.state, entry)
+        return proposals.apply_conf_change(self.state, entry)
 
     def step(self, message: Message) -> None:
         if message.sender not in LOCAL_THREADS:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.log import find_conflict_by_term
 from onceflow_consensus.raft.messages import NO_PEER, EntryId, Message, MessageKind
-from onceflow_consensus.raft.reading import release_early_reads, take_read_acknowledgement
+from onceflow_consensus.raft.read_index import release_early_reads, take_read_acknowledgement
 from onceflow_consensus.raft.sending import broadcast_append, send_append, send_pending_entries
 from onceflow_consensus.raft.state import RaftState
 from onceflow_consensus.raft.tracker import Progress, ProgressState

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from onceflow_consensus.raft import election, following, proposing, reading, replication
+from onceflow_consensus.raft import election, follower, proposals, read_index, replication
 from onceflow_consensus.raft.messages import NO_PEER, TRANSFER_CONTEXT, Message, MessageKind
 from onceflow_consensus.raft.sending import broadcast_heartbeat
 from onceflow_consensus.raft.state import Cause, RaftState, Role
@@ -22,33 +22,33 @@ _IN_EVERY_ROLE: dict[MessageKind, Handler] = {
     MessageKind.HUP: election.handle_hup,
     MessageKind.VOTE: election.handle_vote_request,
     MessageKind.PRE_VOTE: election.handle_vote_request,
-    MessageKind.STORAGE_APPEND_RESP: proposing.handle_persisted,
-    MessageKind.STORAGE_APPLY_RESP: proposing.handle_applied,
+    MessageKind.STORAGE_APPEND_RESP: proposals.handle_persisted,
+    MessageKind.STORAGE_APPLY_RESP: proposals.handle_applied,
 }
 
 _UNDER_A_LEADER: dict[MessageKind, Handler] = {
-    MessageKind.APP: following.handle_append,
-    MessageKind.HEARTBEAT: following.handle_heartbeat,
-    MessageKind.SNAP: following.handle_snapshot,
+    MessageKind.APP: follower.handle_append,
+    MessageKind.HEARTBEAT: follower.handle_heartbeat,
+    MessageKind.SNAP: follower.handle_snapshot,
 }
 
 _IN_A_CAMPAIGN: dict[MessageKind, Handler] = {
     **_IN_EVERY_ROLE,
     **_UNDER_A_LEADER,
-    MessageKind.PROP: proposing.propose_as_candidate,
-    MessageKind.READ_INDEX: reading.refuse_read,
+    MessageKind.PROP: proposals.propose_as_candidate,
+    MessageKind.READ_INDEX: read_index.refuse_read,
 }
 
 HANDLERS: dict[Role, dict[MessageKind, Handler]] = {
     Role.FOLLOWER: {
         **_IN_EVERY_ROLE,
         **_UNDER_A_LEADER,
-        MessageKind.PROP: proposing.forward_proposal,
-        MessageKind.READ_INDEX: reading.forward_read,
-        MessageKind.READ_INDEX_RESP: reading.take_read_answer,
+        MessageKind.PROP: proposals.forward_proposal,
+        MessageKind.READ_INDEX: read_index.forward_read,
+        MessageKind.READ_INDEX_RESP: read_index.take_read_answer,
         MessageKind.TRANSFER_LEADER: replication.forward_transfer,
         MessageKind.TIMEOUT_NOW: election.handle_timeout_now,
-        MessageKind.FORGET_LEADER: following.forget_leader,
+        MessageKind.FORGET_LEADER: follower.forget_leader,
     },
     Role.PRE_CANDIDATE: {
         **_IN_A_CAMPAIGN,
@@ -62,8 +62,8 @@ HANDLERS: dict[Role, dict[MessageKind, Handler]] = {
         **_IN_EVERY_ROLE,
         MessageKind.BEAT: lambda state, _: broadcast_heartbeat(state),
         MessageKind.CHECK_QUORUM: election.handle_check_quorum,
-        MessageKind.PROP: proposing.propose_as_leader,
-        MessageKind.READ_INDEX: reading.read_as_leader,
+        MessageKind.PROP: proposals.propose_as_leader,
+        MessageKind.READ_INDEX: read_index.read_as_leader,
         MessageKind.APP_RESP: replication.handle_append_answer,
         MessageKind.HEARTBEAT_RESP: replication.handle_heartbeat_answer,
         MessageKind.SNAP_STATUS: replication.handle_snapshot_report,
@@ -129,7 +129,7 @@ def _answer_lower_term(state: RaftState, message: Message) -> None:
         # A candidate behind in term learns of it; else two of them could wait for each other.
         election.refuse_vote(state, message)
     elif kind is MessageKind.STORAGE_APPEND_RESP:
-        proposing.handle_persisted(state, message)
+        proposals.handle_persisted(state, message)
 
 
 def tick(state: RaftState, fresh_timeout_ticks: int) -> None:

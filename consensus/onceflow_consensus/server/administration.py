@@ -21,7 +21,7 @@ from onceflow_consensus.raft.confchange import (
 )
 from onceflow_consensus.raft.messages import Entry, EntryKind
 from onceflow_consensus.raft.state import Role
-from onceflow_consensus.server.conversations import Conversation
+from onceflow_consensus.server.client_connection import Conversation
 from onceflow_consensus.server.core import MemberCore
 from onceflow_consensus.server.state_files import encode_state, new_header
 from onceflow_consensus.transport.addresses import MemberAddresses, encode_book, parse_address

@@ -16,7 +16,7 @@ from onceflow_consensus.raft.messages import NO_PEER
 from onceflow_consensus.raft.ready import Report
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import Replica
-from onceflow_consensus.server.conversations import Counters, Outbox
+from onceflow_consensus.server.client_connection import Counters, Outbox
 from onceflow_consensus.server.options import ServerOptions
 from onceflow_consensus.server.requests import Proposals, Reads
 from onceflow_consensus.server.state_files import open_member

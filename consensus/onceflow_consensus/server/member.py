@@ -15,7 +15,7 @@ from onceflow_consensus.replica import Replica, start_replica
 from onceflow_consensus.server.administration import Administration
 from onceflow_consensus.server.core import MemberCore
 from onceflow_consensus.server.driver import Driver
-from onceflow_consensus.server.entrance import ClientGate, PeerGate
+from onceflow_consensus.server.listener import ClientGate, PeerGate
 from onceflow_consensus.server.options import ServerOptions
 from onceflow_consensus.server.snapshots import Snapshots
 from onceflow_consensus.state_machine import StateMachine

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from onceflow_consensus import limits
 from onceflow_consensus.errors import DropReason, ProposalDropped, ReadDropped
 from onceflow_consensus.replica import Replica
-from onceflow_consensus.server.conversations import Conversation, Counters
+from onceflow_consensus.server.client_connection import Conversation, Counters
 from onceflow_consensus.state_machine import CommandKind, SessionCommand, encode_batch
 from onceflow_consensus.transport.codec import (
     Consistency,

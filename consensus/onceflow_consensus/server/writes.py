@@ -22,7 +22,7 @@ from onceflow_consensus.errors import StorageFailed
 from onceflow_consensus.limits import DISTRUST_MS, QUICK_WRITE_BYTES, SLOW_WRITE_MS
 from onceflow_consensus.raft.messages import payload_bytes
 from onceflow_consensus.replica import PeerMessage
-from onceflow_consensus.server.conversations import DurationCounts
+from onceflow_consensus.server.client_connection import DurationCounts
 from onceflow_consensus.storage.durable_log import DurableLog, LogWriter, WriteRequest
 
 if TYPE_CHECKING:

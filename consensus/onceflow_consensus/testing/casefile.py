@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from onceflow_consensus.errors import ConsensusError, InvariantViolation
-from onceflow_consensus.texts import EncodingError, text_of
+from onceflow_consensus.text_decoding import EncodingError, text_of
 
 EXIT_PASS = 0
 EXIT_DIFFERENCE = 1

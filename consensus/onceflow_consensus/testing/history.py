@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import cast
 
 from onceflow_consensus.testing.casefile import EXIT_UNREADABLE
-from onceflow_consensus.texts import EncodingError, text_of
+from onceflow_consensus.text_decoding import EncodingError, text_of
 
 NOTHING = "null"
 """The value of a key that nobody has written."""

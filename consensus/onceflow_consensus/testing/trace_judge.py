@@ -35,7 +35,7 @@ from onceflow_consensus.testing.trace_lines import (
     TraceUnreadable,
     parse_trace,
 )
-from onceflow_consensus.texts import EncodingError, text_of
+from onceflow_consensus.text_decoding import EncodingError, text_of
 
 FOLLOWS = Role.FOLLOWER.value
 ASKS = Role.PRE_CANDIDATE.value

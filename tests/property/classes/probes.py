@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import onceflow
-from harness.commands_in_memory import World
+from harness.commands.in_memory import World
 from onceflow.errors import ConfigError
 from onceflow.testing import WorkerFailed
 from property.classes.field_types import FIELD_TYPES

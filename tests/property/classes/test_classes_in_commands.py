@@ -13,17 +13,17 @@ from types import ModuleType
 import pytest
 from faust.exceptions import DecodeError
 
-from harness.command_line import run_command
+from harness.commands.command_line import run_command
 from harness.sampling import seeds
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.tables.shapes import RowWish, forms_of_key, shape_of
+from onceflow.engine.tables.row_layouts import RowWish, forms_of_key, shape_of
 from onceflow.errors import ConfigError
-from onceflow.kafka import changelog
-from onceflow.operate import stored_rows
-from onceflow.operate.line_records import Fields, Line
-from onceflow.operate.line_writing import LineForm, LineWriter
-from onceflow.operate.state_by_hand import plan_change
-from onceflow.operate.stored_rows import StateSource, read_state
+from onceflow.kafka import changelog_reader
+from onceflow.operate.records.line_encoder import LineForm, LineWriter
+from onceflow.operate.records.line_parser import Fields, Line
+from onceflow.operate.state import table_reader
+from onceflow.operate.state.table_reader import StateSource, read_state
+from onceflow.operate.state_edit import plan_change
 from onceflow.testing.memory_clients import Entry, MemoryReader
 from property.classes.generation import SEEDS, samples
 from property.classes.oracle import (
@@ -103,9 +103,9 @@ class TopicSend(Place):
 def stopped_app(bench):
     """Return the application as commands see it, and its tables by name."""
     bench.monkeypatch.setattr(
-        changelog, "ChangelogReader", lambda _, at, **_how: MemoryReader(bench.log, at)
+        changelog_reader, "ChangelogReader", lambda _, at, **_how: MemoryReader(bench.log, at)
     )
-    bench.monkeypatch.setattr(stored_rows, "reader_pool", nullcontext)
+    bench.monkeypatch.setattr(table_reader, "reader_pool", nullcontext)
     app = bench.make_app()
     return app, {
         each.name: StateSource(each.name, each.changelog_topic_name, shape_of(each), (0,))

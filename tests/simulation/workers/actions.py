@@ -8,15 +8,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from onceflow.decisions.ending import RunUntil
-from onceflow.decisions.marker import parse
+from onceflow.decisions.commit.marker import parse
+from onceflow.decisions.event_time.bounded_run import RunUntil
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import DataAtRisk, OutcomeUnknown, Unanswered, Unreachable
-from onceflow.operate.pausing import Pause, tell_workers
-from onceflow.operate.reset import ResetWish
-from onceflow.operate.reset_doing import WRITER, look
-from onceflow.operate.state_by_hand import do_change, plan_change
-from onceflow.operate.stored_rows import find_source
+from onceflow.operate.agent_pause import Pause, tell_workers
+from onceflow.operate.reset.execute import WRITER, look
+from onceflow.operate.reset.planning import ResetWish
+from onceflow.operate.state.table_reader import find_source
+from onceflow.operate.state_edit import do_change, plan_change
 from onceflow.simulation.kafka import CommittedTransaction
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import Database

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections import Counter
 from itertools import combinations
 
-from onceflow.decisions.crash_points import CrashPoint
-from onceflow.decisions.succession import Stage
+from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.upgrade.cutover import Stage
 from onceflow.settings import OnError
 from onceflow.simulation.faults import FaultKind
 from simulation.workers.model import AIMED_STAGES, WRITES, Action, Side, Sink, Source, Step, Style

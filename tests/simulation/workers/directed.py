@@ -14,15 +14,15 @@ from functools import partial
 from typing import Any
 
 import onceflow
-from onceflow.decisions import branches
-from onceflow.decisions.crash_points import CrashPoint
+from onceflow.decisions.commit import branch_recovery
+from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.engine.delivery.branch_resolution import scan_branches
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.environment import env
 from onceflow.errors import ParticipantUnavailable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import COMMIT_S_MAX, TOPICS_LOOK_S
-from onceflow.operate.pausing import Pause, tell_workers
+from onceflow.operate.agent_pause import Pause, tell_workers
 from onceflow.simulation.kafka import Fate
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import Database, TwoPhaseSink
@@ -384,11 +384,11 @@ def scan_during_claim(simulation: Simulation) -> None:
 
     async def scan(app: Any) -> None:
         runtime = runtime_of(app)
-        steps = branches.scan_branches(runtime.incarnation)
+        steps = branch_recovery.scan_branches(runtime.incarnation)
         effect = next(steps)
-        while not isinstance(effect, branches.ScanEnded):
+        while not isinstance(effect, branch_recovery.ScanEnded):
             answer = await runtime.branches.perform(effect)
-            if isinstance(effect, branches.FenceIncarnations):
+            if isinstance(effect, branch_recovery.FenceIncarnations):
                 fenced.set()
                 while not prepared:  # noqa: ASYNC110 - another process sets it
                     await asyncio.sleep(0.05)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from itertools import count
 
-from onceflow.engine.records.dead_letters import READERS
+from onceflow.engine.failures.dead_letters import READERS
 from onceflow.kafka.partitioner import partition_for
 from onceflow.simulation.kafka import Cluster
 from simulation.workers.library import SENTINEL, weight

@@ -8,9 +8,9 @@ import re
 from collections import defaultdict
 from typing import Any, NamedTuple
 
-from onceflow.engine.records import dead_letters
+from onceflow.engine.failures import dead_letters
 from onceflow.ids import Partition
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLine
 from onceflow.simulation.kafka import CommittedTransaction, StoredRecord
 from onceflow.simulation.simulation import Simulation

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum, auto
 
-from onceflow.decisions.succession import Stage
+from onceflow.decisions.upgrade.cutover import Stage
 from onceflow.simulation.faults import Fault
 
 APP_ID = "sim"

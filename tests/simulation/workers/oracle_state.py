@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.tables.shapes import shape_of
-from onceflow.operate.stored_rows import StateRow, StateSource, rows_of
+from onceflow.engine.tables.row_layouts import shape_of
+from onceflow.operate.state.table_reader import StateRow, StateSource, rows_of
 from onceflow.simulation.kafka import Cluster
 from onceflow.simulation.simulation import Problem
 from onceflow.simulation.sinks import Database

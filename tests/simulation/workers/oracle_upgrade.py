@@ -6,12 +6,12 @@ from collections import defaultdict
 from collections.abc import Iterator
 from types import SimpleNamespace
 
-from onceflow.decisions.marker import KeptPosition
-from onceflow.decisions.succession import Role, Stage
+from onceflow.decisions.commit.marker import KeptPosition
+from onceflow.decisions.upgrade.cutover import Role, Stage
 from onceflow.engine.clients.context import positions_topic
-from onceflow.engine.clients.positions import fold_positions
-from onceflow.engine.clients.succession import begun_in, role_in
-from onceflow.engine.clients.upgrade_notes import plan_in
+from onceflow.engine.clients.offset_backup import fold_positions
+from onceflow.engine.clients.upgrade_metadata import plan_in
+from onceflow.engine.clients.upgrade_role import begun_in, role_in
 from onceflow.ids import Partition
 from onceflow.simulation.kafka import Cluster, CommittedTransaction, StoredRecord
 from onceflow.simulation.simulation import Problem, Simulation

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from onceflow.decisions.crash_points import CrashPoint
-from onceflow.decisions.marker import Handover, Marker, parse
+from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.commit.marker import Handover, Marker, parse
 from onceflow.ids import BranchId, Incarnation, Partition
-from onceflow.operate.reset_doing import WRITER
+from onceflow.operate.reset.execute import WRITER
 from onceflow.simulation.kafka import CommittedTransaction
 from onceflow.simulation.simulation import Problem, Simulation
 from onceflow.simulation.sinks import Database

@@ -12,7 +12,7 @@ from dataclasses import replace
 from itertools import chain
 from random import Random
 
-from onceflow.decisions.crash_points import CrashPoint
+from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.simulation.faults import Fault, FaultKind
 from simulation.workers.library import call_hangs, passes_filter
 from simulation.workers.model import (

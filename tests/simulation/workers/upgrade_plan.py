@@ -11,7 +11,7 @@ from dataclasses import replace
 from itertools import accumulate
 from random import Random
 
-from onceflow.decisions.crash_points import CrashPoint
+from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.simulation.faults import Fault, FaultKind
 from simulation.workers.model import (
     AIMED_STAGES,

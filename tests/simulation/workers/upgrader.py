@@ -8,7 +8,7 @@ from functools import partial
 from itertools import pairwise
 from typing import Any
 
-from onceflow.decisions.succession import Stage
+from onceflow.decisions.upgrade.cutover import Stage
 from onceflow.engine.clients.context import dead_letter_topic
 from onceflow.engine.runtime.runtime import Runtime, runtime_of
 from onceflow.errors import DataAtRisk, OnceflowError

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from harness.table_driver import TableDriver, make_app
+from harness.driver.table_driver import TableDriver, make_app
 from onceflow import errors
-from onceflow.engine.records.failures import Failures
-from onceflow.engine.records.reader import Reader
+from onceflow.engine.execution.stream_reader import Reader
+from onceflow.engine.failures.failure_handler import Failures
 from onceflow.engine.runtime.runtime import runtime_of
 
 

@@ -22,16 +22,17 @@ from faust.serializers.codecs import Codec
 from pydantic import AliasPath, BaseModel, Field, RootModel, SecretStr
 
 import onceflow
-from onceflow.columns.jsontext import read_json
-from onceflow.columns.models import ModelReader, Origin, plain
-from onceflow.engine.records.json_codec import install_json_codec, write_json
-from onceflow.engine.records.schema_codec import model_of, plain_of
+from onceflow.columns.json_parsing import read_json
+from onceflow.columns.model_decoding import ModelReader, Origin, plain
+from onceflow.engine.serde.json_codec import install_json_codec, write_json
+from onceflow.engine.serde.schema_codec import model_of, plain_of
 from onceflow.engine.stores.value_codec import ValueCodec
 from onceflow.errors import ConfigError, SerializationError
-from onceflow.observe.events import LogEvent
-from onceflow.sinks import mysql_rows, sqlite
-from onceflow.sinks.files_format import JsonFormat
-from onceflow.sinks.postgresql_types import Kind, written
+from onceflow.observe.log_events import LogEvent
+from onceflow.sinks import sqlite
+from onceflow.sinks.files.formats import JsonFormat
+from onceflow.sinks.mysql import rows
+from onceflow.sinks.postgresql.type_encoding import Kind, written
 from onceflow.sinks.rows import items_of
 from onceflow.testing import TopologyDriver
 
@@ -289,7 +290,7 @@ def test_an_object_has_the_same_json_in_topics_and_in_sinks(value, form):
         app.topic("typed", value_type=dict[str, list[type(value)]]).codecs.encode_value(row),
         written(Kind.JSON, row),
         f'{{"inside":[{sqlite._plain(value)}]}}',
-        '{{"inside":[{}]}}'.format(mysql_rows._json(None, value).strip("'")),
+        '{{"inside":[{}]}}'.format(rows._json(None, value).strip("'")),
         *part.pieces,
     ]
     assert [*map(json.loads, texts)] == [{"inside": [form]}] * len(texts)

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from onceflow.coordinator.reaching import read_token
+from onceflow.coordinator.connection_options import read_token
 from onceflow.errors import ConfigError
-from onceflow.http.protection import Protection
+from onceflow.http.access_control import Protection
 from onceflow.settings import HttpExposure, Settings
 from onceflow_consensus.errors import InvalidOptions
 from onceflow_consensus.testing import casefile, trace_judge

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from onceflow.decisions.crash_points import CrashAt, CrashPoint
+from onceflow.decisions.commit.crash_points import CrashAt, CrashPoint
 from onceflow.errors import ConfigError
 from onceflow.settings import (
     MASK,

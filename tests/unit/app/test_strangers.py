@@ -16,13 +16,14 @@ from confluent_kafka.admin import AdminClient
 from faust.auth import SASLCredentials
 
 import onceflow
-from harness.certificates import Authority
+from harness.programs.certificates import Authority
 from onceflow.engine.adapter.transport import load_settings
 from onceflow.errors import ConfigError
-from onceflow.http.questions import Question, Unanswered, Workers
+from onceflow.http.query_api import Question, Unanswered, Workers
 from onceflow.kafka.configuration import ClientConfig, Hooks, admin_config
 from onceflow.schemas.registry import Registry
-from onceflow.sinks import mysql_session, postgresql_session
+from onceflow.sinks.mysql import session as mysql_session
+from onceflow.sinks.postgresql import session as postgresql_session
 
 BYTES = 4096
 CLIENT_SSL = 1 << 11

@@ -12,10 +12,10 @@ import pytest
 from typing_extensions import TypedDict
 
 import onceflow
-from onceflow.engine.records.key_codecs import key_header, key_in_header
-from onceflow.engine.stores.declared_values import with_declared_keys
-from onceflow.engine.stores.spellings import equal_keys
+from onceflow.engine.serde.key_codecs import key_header, key_in_header
+from onceflow.engine.stores.equal_key_lookup import equal_keys
 from onceflow.engine.stores.table_codec import PlainCodec
+from onceflow.engine.stores.typed_values import with_declared_keys
 from onceflow.errors import SerializationError
 
 DAY = date(2026, 3, 1)

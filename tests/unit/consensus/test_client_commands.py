@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from onceflow_consensus.client.commands import Commands, WaitingCommand
+from onceflow_consensus.client.pending_commands import Commands, WaitingCommand
 from onceflow_consensus.errors import GroupUnreachable, RequestRefused, SessionLost
 from onceflow_consensus.limits import MAX_UNANSWERED_COMMANDS
 from onceflow_consensus.sessions import Status

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import onceflow_consensus
-from harness.paxos_acceptors import Acceptors, entries, kinds
+from harness.consensus.paxos_acceptors import Acceptors, entries, kinds
 from onceflow_consensus.errors import (
     ConfChangeRefused,
     DropReason,

@@ -11,7 +11,7 @@ import random
 
 import pytest
 
-from harness.replica_group import ELECTION_TICKS, ReplicaGroup
+from harness.consensus.replica_group import ELECTION_TICKS, ReplicaGroup
 from onceflow_consensus.replica import Engine
 
 FIVE = (1, 2, 3, 4, 5)

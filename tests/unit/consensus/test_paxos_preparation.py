@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from harness.paxos_acceptors import Acceptors, entries, kinds
+from harness.consensus.paxos_acceptors import Acceptors, entries, kinds
 from onceflow_consensus.errors import (
     MessageRefused,
 )

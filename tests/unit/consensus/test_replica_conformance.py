@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from harness.replica_group import ELECTION_TICKS, ReplicaGroup
+from harness.consensus.replica_group import ELECTION_TICKS, ReplicaGroup
 from onceflow_consensus.errors import (
     DropReason,
     InvalidOptions,

@@ -10,7 +10,7 @@ import time
 import pytest
 
 from harness.awaiting import until
-from harness.consensus_members import WAIT_S, members_of, pass_timeout, put, read, status
+from harness.consensus.in_process_cluster import WAIT_S, members_of, pass_timeout, put, read, status
 from onceflow_consensus.errors import GroupUnreachable, RequestRefused, StorageFailed
 from onceflow_consensus.paxos.messages import PaxosKind
 from onceflow_consensus.raft.messages import MessageKind

@@ -10,15 +10,15 @@ from dataclasses import replace
 import pytest
 
 from harness.awaiting import until
-from harness.certificates import Authority
-from harness.consensus_members import CLUSTER, members_of, put, read
+from harness.consensus.in_process_cluster import CLUSTER, members_of, put, read
+from harness.programs.certificates import Authority
 from onceflow_consensus.errors import GroupUnreachable, InvalidOptions, RequestRefused
 from onceflow_consensus.limits import (
     MAX_FRAME_BYTES,
     MAX_GREETING_BYTES,
     MAX_OUTSTANDING_COMMANDS,
 )
-from onceflow_consensus.server import ServerOptions, entrance
+from onceflow_consensus.server import ServerOptions, listener
 from onceflow_consensus.transport.addresses import (
     Address,
     MemberAddresses,
@@ -93,7 +93,7 @@ async def test_who_fails_in_the_handshake_is_not_counted_as_a_connection(tmp_pat
 
 
 async def test_clients_beyond_the_bound_are_refused_until_one_leaves(tmp_path, monkeypatch):
-    monkeypatch.setattr(entrance.limits, "MAX_CLIENTS", 1)
+    monkeypatch.setattr(listener.limits, "MAX_CLIENTS", 1)
     hello = encode(Hello(1, Purpose.CLIENT, CLUSTER))
     async with members_of(tmp_path, 1) as members:
         await members.start()
@@ -113,7 +113,7 @@ async def test_clients_beyond_the_bound_are_refused_until_one_leaves(tmp_path, m
 async def test_beyond_the_bound_the_oldest_silent_connection_is_closed_else_the_new_one(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(entrance.limits, "MAX_CONNECTIONS", 2)
+    monkeypatch.setattr(listener.limits, "MAX_CONNECTIONS", 2)
     hello = encode(Hello(1, Purpose.CLIENT, CLUSTER))
     async with members_of(tmp_path, 1) as members:
         await members.start()

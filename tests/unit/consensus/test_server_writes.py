@@ -8,7 +8,7 @@ import time
 import pytest
 
 from harness.awaiting import until
-from harness.consensus_members import WAIT_S
+from harness.consensus.in_process_cluster import WAIT_S
 from onceflow_consensus.errors import StorageFailed
 from onceflow_consensus.limits import QUICK_WRITE_BYTES
 from onceflow_consensus.raft.messages import Entry, Message, MessageKind

@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from harness.kafka_wire import (
+from harness.kafka.wire_format import (
     Address,
     Api,
     Reader,

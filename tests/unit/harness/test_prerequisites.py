@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from harness import prerequisites
+from harness.programs import prerequisites
 
 EVERYTHING = {program for package in prerequisites.PACKAGES for program in package.programs}
 

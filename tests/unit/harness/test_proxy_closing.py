@@ -6,7 +6,7 @@ import gc
 import socket
 import sys
 
-from harness.proxy import KafkaProxy
+from harness.kafka.proxy import KafkaProxy
 
 NO_BROKER = "127.0.0.1:1"
 

@@ -22,7 +22,7 @@ def test_the_second_test_that_stands_still_is_the_last(tmp_path):
     (tmp_path / "test_stuck.py").write_text(STUCK)
     (tmp_path / "pytest.ini").write_text("[pytest]\ntimeout = 0.1\ntimeout_func_only = true\n")
     run = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "harness.standing_still", "test_stuck.py"],
+        [sys.executable, "-m", "pytest", "-q", "-p", "harness.stall_watchdog", "test_stuck.py"],
         env={"PYTHONPATH": str(TESTS)},
         cwd=tmp_path,
         capture_output=True,

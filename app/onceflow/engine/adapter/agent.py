@@ -27,9 +27,7 @@ from mode.utils.types.trees import NodeT
 
 from onceflow.engine.adapter.replies import replies_of
 from onceflow.engine.adapter.topic import Topic
-from onceflow.engine.records.agent_inspection import Mentioned, mentioned_by
-from onceflow.engine.records.ahead import Ahead, Calls
-from onceflow.engine.records.event import (
+from onceflow.engine.execution.event import (
     DELIVERY_HEADER,
     AgentRef,
     agent_begins,
@@ -37,14 +35,16 @@ from onceflow.engine.records.event import (
     current_record,
     passed_on,
 )
-from onceflow.engine.records.sender import Sender
-from onceflow.engine.records.undo_scope import with_savepoints
-from onceflow.engine.records.user_errors import reraise_interruption
-from onceflow.engine.runtime.background import hold_request
+from onceflow.engine.execution.savepoint_scope import with_savepoints
+from onceflow.engine.execution.user_errors import reraise_interruption
+from onceflow.engine.intake.async_io import Ahead, Calls
+from onceflow.engine.output.sender import Sender
+from onceflow.engine.runtime.background_tasks import hold_request
 from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.topology.agent_inspection import Mentioned, mentioned_by
 from onceflow.environment import random_uuid
 from onceflow.errors import ConfigError, OutsideRecord, ProcessingError, SerializationError
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.settings import OnError
 from onceflow.sinks.outbox import OutboxSink

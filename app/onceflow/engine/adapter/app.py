@@ -10,24 +10,24 @@ import faust
 from faust.types import StreamT
 from mode.utils.aiter import aiter as each_of
 
-from onceflow.elsewhere import is_elsewhere, named
 from onceflow.engine.adapter import joins
 from onceflow.engine.adapter.faust_settings import refuse_misspelt
-from onceflow.engine.adapter.regrouping import regrouped
+from onceflow.engine.adapter.repartition import regrouped
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.clients.context import context_of
-from onceflow.engine.clients.topics import REPARTITION_CONFIG, ROWS_SUFFIX
-from onceflow.engine.event_time.patience import note_patience
-from onceflow.engine.records.ahead import Ahead
-from onceflow.engine.records.row_codec import RowCodec, rows_in
-from onceflow.engine.records.topic_time import TimeSource, note_time
+from onceflow.engine.clients.topic_creation import REPARTITION_CONFIG, ROWS_SUFFIX
+from onceflow.engine.event_time.idle_timeout import note_patience
+from onceflow.engine.execution.timestamp_extraction import TimeSource, note_time
+from onceflow.engine.intake.async_io import Ahead
 from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.serde.sink_row_codec import RowCodec, rows_in
 from onceflow.engine.tables import table, timers
 from onceflow.engine.tables.aggregate import WindowedAggregate
 from onceflow.engine.tables.table import Table
 from onceflow.engine.tables.timers import Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.errors import ConfigError
+from onceflow.name_suffix import is_elsewhere, named
 from onceflow.observe.redaction import redact_text
 from onceflow.settings import KAFKA_PREFIX, Settings
 

@@ -8,7 +8,7 @@ from typing import Any
 import faust
 from faust.types import EventT, RecordMetadata
 
-from onceflow.engine.records.gate import gate_of
+from onceflow.engine.execution.gate import gate_of
 
 
 class Channel(faust.Channel):

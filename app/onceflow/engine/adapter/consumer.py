@@ -22,12 +22,12 @@ from faust.types import TP, ConsumerMessage, TopicT
 from mode import Service
 from mode.utils.futures import notify
 
-from onceflow.decisions import epoch_events as ev
+from onceflow.decisions.commit import events as ev
 from onceflow.engine.adapter.faust_settings import log_without_effect
 from onceflow.engine.adapter.replies import replies_of
 from onceflow.engine.delivery.branch_resolution import scan_for_ever
-from onceflow.engine.records.gate import Cursor
-from onceflow.engine.runtime.ended import Crashed
+from onceflow.engine.execution.gate import Cursor
+from onceflow.engine.runtime.fatal_error import Crashed
 from onceflow.engine.runtime.runtime import Runtime, runtime_of
 from onceflow.engine.tables.global_table import GlobalReads
 from onceflow.engine.tables.join_table import JoinTable
@@ -37,8 +37,8 @@ from onceflow.ids import Partition
 from onceflow.kafka.admin import Admin
 from onceflow.kafka.membership import Assignment
 from onceflow.limits import SILENT_AT_STOP_S, STOP_IN_OUTAGE_S
-from onceflow.observe.events import LogEvent
 from onceflow.observe.health import Heartbeat
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:

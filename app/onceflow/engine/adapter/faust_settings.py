@@ -19,11 +19,11 @@ from faust.sensors import Monitor
 from faust.types import AppT
 from yarl import URL
 
-from onceflow.decisions.takeover import ResetPolicy
+from onceflow.decisions.commit.takeover import ResetPolicy
 from onceflow.errors import ConfigError
-from onceflow.kafka.tokens import expiry_of
+from onceflow.kafka.oauth_tokens import expiry_of
 from onceflow.limits import RECORD_BOUND_S_MAX
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.settings import SIMILAR, Settings
 

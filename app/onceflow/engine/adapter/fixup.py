@@ -114,13 +114,13 @@ def install(app: AppT, conf: Any) -> None:
         is_explicit,
     )
     from onceflow.engine.adapter.router import Router  # noqa: PLC0415
-    from onceflow.engine.adapter.sensed import GuardedSensors  # noqa: PLC0415
+    from onceflow.engine.adapter.sensor_hooks import GuardedSensors  # noqa: PLC0415
     from onceflow.engine.adapter.stream import Stream  # noqa: PLC0415
     from onceflow.engine.adapter.topic import Topic  # noqa: PLC0415
     from onceflow.engine.adapter.worker import Worker  # noqa: PLC0415
-    from onceflow.engine.records.channel_event import CarriedEvent  # noqa: PLC0415
-    from onceflow.engine.records.json_codec import install_json_codec  # noqa: PLC0415
-    from onceflow.engine.records.schema_codec import install_schema_formats  # noqa: PLC0415
+    from onceflow.engine.execution.channel_event import CarriedEvent  # noqa: PLC0415
+    from onceflow.engine.serde.json_codec import install_json_codec  # noqa: PLC0415
+    from onceflow.engine.serde.schema_codec import install_schema_formats  # noqa: PLC0415
     from onceflow.engine.tables.global_table import GlobalTable  # noqa: PLC0415
     from onceflow.engine.tables.set_table import SetGlobalTable, SetTable  # noqa: PLC0415
     from onceflow.engine.tables.table import Table  # noqa: PLC0415

@@ -20,25 +20,25 @@ from faust.types import AppT
 from mode.utils.times import want_seconds
 
 from onceflow.columns.batch import RecordBatch
-from onceflow.columns.jsonrows import decoded
-from onceflow.decisions import epoch_events as ev
-from onceflow.decisions.joins import JoinInterval, JoinKind, Side
+from onceflow.columns.json_decoding import decoded
+from onceflow.decisions.commit import events as ev
+from onceflow.decisions.joins.stream_join import JoinInterval, JoinKind, Side
 from onceflow.engine.adapter.record_fields import columns_of
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.clients.context import DeclaredJoin, context_of
-from onceflow.engine.clients.topics import PAIRS_SUFFIX, REPARTITION_CONFIG
-from onceflow.engine.records.agent_inspection import topic_names
-from onceflow.engine.records.codecs import Codecs
-from onceflow.engine.records.event import RecordEvent, current_record
-from onceflow.engine.records.schema_codec import NamingCodec, naming_codec
-from onceflow.engine.records.sender import takes_batches
+from onceflow.engine.clients.topic_creation import PAIRS_SUFFIX, REPARTITION_CONFIG
+from onceflow.engine.execution.event import RecordEvent, current_record
+from onceflow.engine.output.sender import takes_batches
 from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.serde.schema_codec import NamingCodec, naming_codec
+from onceflow.engine.serde.topic_codecs import Codecs
 from onceflow.engine.tables.join_table import JoinTable, Met
 from onceflow.engine.tables.timers import RestingTimers, Timers
+from onceflow.engine.topology.agent_inspection import topic_names
 from onceflow.errors import ConfigError
 from onceflow.kafka.records import Run
 from onceflow.observe import catalogue
-from onceflow.state.joined_rows import pack_pair, unpack_pair
+from onceflow.state.join_buffer_rows import pack_pair, unpack_pair
 
 if TYPE_CHECKING:
     from onceflow.engine.adapter.stream import Stream

@@ -14,11 +14,11 @@ from typing import Any, cast, get_type_hints
 import faust
 from faust.exceptions import ValueDecodeError
 
+from onceflow.columns.arrow_schema import RecordFields
+from onceflow.columns.arrow_schema import record_fields as described
 from onceflow.columns.batch import RecordBatch
-from onceflow.columns.schema import RecordFields
-from onceflow.columns.schema import record_fields as described
-from onceflow.engine.records.json_codec import is_json, is_plain
-from onceflow.engine.records.subscription import Subscription, explained
+from onceflow.engine.execution.subscription import Subscription, explained
+from onceflow.engine.serde.json_codec import is_json, is_plain
 
 
 def columns_of(channel: Subscription, *columns: Any) -> RecordBatch:

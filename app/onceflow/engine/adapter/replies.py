@@ -15,14 +15,14 @@ from faust.agents.replies import ReplyPromise
 from faust.models import maybe_model
 from faust.types import AppT, ChannelT
 
-from onceflow.engine.records.gate import Cursor, Gate
-from onceflow.engine.records.reader import Batch
+from onceflow.engine.execution.gate import Cursor, Gate
+from onceflow.engine.execution.stream_reader import Batch
 from onceflow.errors import DataAtRisk, OnceflowError, OutsideRecord
 from onceflow.ids import Partition, Stamp
-from onceflow.kafka.changelog import LOG_START
+from onceflow.kafka.changelog_reader import LOG_START
 from onceflow.kafka.records import Run
 from onceflow.limits import REPLY_TOPICS_KEPT
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:

@@ -20,9 +20,9 @@ from yarl import URL
 
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.engine.stores.table_codec import PlainCodec
-from onceflow.engine.tables.shapes import shape_of
+from onceflow.engine.tables.row_layouts import shape_of
 from onceflow.errors import ConfigError, Unanswered
-from onceflow.http.questions import Question
+from onceflow.http.query_api import Question
 from onceflow.ids import TaskId
 from onceflow.kafka.partitioner import partition_for
 from onceflow.state.keys import record_key

@@ -26,12 +26,11 @@ from faust.types.models import FieldDescriptorT
 from mode.utils.times import want_seconds
 
 from onceflow.columns.batch import RecordBatch
-from onceflow.engine.adapter.regrouping import Regrouping, repartition_topic
-from onceflow.engine.adapter.sensed import Sensed
+from onceflow.engine.adapter.repartition import Regrouping, repartition_topic
+from onceflow.engine.adapter.sensor_hooks import Sensed
 from onceflow.engine.adapter.take import Taker
 from onceflow.engine.adapter.topic import Topic
-from onceflow.engine.records.caused_times import InheritedTime
-from onceflow.engine.records.event import (
+from onceflow.engine.execution.event import (
     FILTERED,
     AgentRef,
     RecordEvent,
@@ -40,11 +39,12 @@ from onceflow.engine.records.event import (
     current_event_ref,
     passed_on,
 )
-from onceflow.engine.records.gate import Cursor
-from onceflow.engine.records.reader import Acks, Batch, Blamed, HandedOut, Reader
-from onceflow.engine.records.schema_codec import check_passed_on
-from onceflow.engine.records.user_errors import reraise_interruption
+from onceflow.engine.execution.gate import Cursor
+from onceflow.engine.execution.stream_reader import Acks, Batch, Blamed, HandedOut, Reader
+from onceflow.engine.execution.timestamp_propagation import InheritedTime
+from onceflow.engine.execution.user_errors import reraise_interruption
 from onceflow.engine.runtime.runtime import punctuator_of, runtime_of
+from onceflow.engine.serde.schema_codec import check_passed_on
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 

@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Any
 
 import faust
 
-from onceflow.engine.records.event import (
+from onceflow.engine.execution.event import (
     FILTERED,
     RecordEvent,
     RecordRef,
     await_acknowledgement,
     current_event_ref,
 )
-from onceflow.engine.records.gate import Collected
-from onceflow.engine.records.reader import Batch, Reader
+from onceflow.engine.execution.gate import Collected
+from onceflow.engine.execution.stream_reader import Batch, Reader
 from onceflow.engine.runtime.runtime import punctuator_of, runtime_of
 from onceflow.ids import Partition, Stamp
 

@@ -14,18 +14,16 @@ from faust.types import AppT, EventT, FutureMessage, RecordMetadata
 from mode.utils.times import want_seconds
 
 from onceflow.columns.batch import RecordBatch
-from onceflow.decisions import epoch_events as ev
-from onceflow.elsewhere import is_elsewhere, topic_named
+from onceflow.decisions.commit import events as ev
 from onceflow.engine.adapter.record_fields import columns_of
 from onceflow.engine.clients.context import context_of
-from onceflow.engine.clients.key_forms import key_forms_of
-from onceflow.engine.clients.topics import TopicPlan, plans_of
-from onceflow.engine.records.event import RecordEvent, current_record
-from onceflow.engine.records.key_codecs import is_typed_text
-from onceflow.engine.records.pending_sends import Accepted
-from onceflow.engine.records.schema_codec import TopicSchemas, naming_codec
-from onceflow.engine.records.schema_wait import note_naming
-from onceflow.engine.records.sender import (
+from onceflow.engine.clients.key_quoting import key_forms_of
+from onceflow.engine.clients.topic_creation import TopicPlan, plans_of
+from onceflow.engine.execution.event import RecordEvent, current_record
+from onceflow.engine.execution.subscription import Subscription
+from onceflow.engine.intake.schema_prefetch import note_naming
+from onceflow.engine.output.pending_sends import Accepted
+from onceflow.engine.output.sender import (
     Sender,
     check_bytes,
     check_name,
@@ -33,8 +31,9 @@ from onceflow.engine.records.sender import (
     sender_of,
     takes_batches,
 )
-from onceflow.engine.records.subscription import Subscription
 from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.serde.key_codecs import is_typed_text
+from onceflow.engine.serde.schema_codec import TopicSchemas, naming_codec
 from onceflow.errors import (
     ConfigError,
     OutsideRecord,
@@ -45,8 +44,9 @@ from onceflow.errors import (
 from onceflow.ids import LEADER_SUFFIX
 from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.partitioner import partition_for
+from onceflow.name_suffix import is_elsewhere, topic_named
+from onceflow.schemas.registered_schema import without_prefix
 from onceflow.schemas.registry import RETRY_S
-from onceflow.schemas.schema_text import without_prefix
 
 
 class TopicArguments(NamedTuple):

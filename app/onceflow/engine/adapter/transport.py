@@ -18,7 +18,7 @@ from onceflow.engine.adapter.faust_settings import named_by_the_app, replication
 from onceflow.engine.adapter.replies import Replies, ReplyConsumer
 from onceflow.engine.adapter.topic import TopicArguments, topic_config
 from onceflow.engine.commit.membership import FaustHooks
-from onceflow.engine.records.traces import Traces
+from onceflow.engine.execution.tracing import Traces
 from onceflow.engine.runtime.runtime import Runtime
 from onceflow.errors import ConfigError, TopologyError
 from onceflow.kafka.partitioner import partition_for

@@ -16,7 +16,7 @@ from onceflow.engine.adapter.faust_settings import change_quietly, is_explicit
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import ConfigError
 from onceflow.limits import HTTP_PORTS_TRIED_MAX
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 log = EventLogger(__name__)

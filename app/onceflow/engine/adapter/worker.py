@@ -22,9 +22,8 @@ from faust.types import AppT
 from mode.utils.imports import import_from_cwd
 from mode.utils.logging import FileLogProxy, level_number, redirect_logger
 
-from onceflow.coordinator.reaching import DEFAULT_CLUSTER
-from onceflow.decisions.ending import RunUntil
-from onceflow.elsewhere import INPUTS, INTO, is_elsewhere
+from onceflow.coordinator.connection_options import DEFAULT_CLUSTER
+from onceflow.decisions.event_time.bounded_run import RunUntil
 from onceflow.engine.adapter.agent import Agent
 from onceflow.engine.adapter.faust_settings import change_quietly, is_explicit
 from onceflow.engine.adapter.transport import load_settings
@@ -34,6 +33,7 @@ from onceflow.environment import env, random_uuid
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import SCHEME, new_incarnation
 from onceflow.limits import LEFT_TASKS_S
+from onceflow.name_suffix import INPUTS, INTO, is_elsewhere
 from onceflow.observe import logs
 from onceflow.observe.logs import INSTALLED, LogFormat
 from onceflow.state.directory import require_writable

@@ -11,11 +11,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 from mode import Worker
 
-from onceflow.decisions.clocks import Patience
+from onceflow.decisions.commit.takeover import ResetPolicy
+from onceflow.decisions.event_time.watermarks import Patience
 from onceflow.decisions.rescale import Growth, Stage
-from onceflow.decisions.takeover import ResetPolicy
-from onceflow.elsewhere import is_elsewhere
-from onceflow.engine.clients.succession import Succession
+from onceflow.engine.clients.upgrade_role import Succession
 from onceflow.environment import env
 from onceflow.errors import (
     ApplicationEnded,
@@ -25,21 +24,22 @@ from onceflow.errors import (
     Unreachable,
 )
 from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition
+from onceflow.name_suffix import is_elsewhere
 from onceflow.observe import catalogue
-from onceflow.observe.board import WorkerBoard
-from onceflow.observe.events import LogEvent
 from onceflow.observe.health import Health, WorkerState
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.schemas.known import Schemas
+from onceflow.observe.status_snapshot import WorkerBoard
+from onceflow.safe_text import message_of
 from onceflow.schemas.registry import Registry
+from onceflow.schemas.schema_cache import Schemas
 from onceflow.settings import Settings
-from onceflow.texts import message_of
 
 if TYPE_CHECKING:
     from faust.types import AppT
 
-    from onceflow.decisions.crash_points import CrashPoint
+    from onceflow.decisions.commit.crash_points import CrashPoint
 
 log = EventLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""Runs the commit protocol: performs the effects that `decisions.commit_epoch` returns.
+"""Runs the commit protocol: performs the effects that `decisions.commit.state_machine` returns.
 
 A single task handles one event after another, so effects keep their order. The result of each
 effect is posted as the next event.
@@ -12,20 +12,20 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from onceflow.decisions import epoch_effects as fx
-from onceflow.decisions import epoch_events as ev
-from onceflow.decisions.commit_epoch import UNDECIDED, CommitEpochs, EpochState
-from onceflow.decisions.commit_pace import CommitPace, Written
-from onceflow.decisions.crash_points import CrashPoint
-from onceflow.decisions.epoch_positions import EpochKind
+from onceflow.decisions.commit import effects as fx
+from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.commit.offset_tracking import EpochKind
+from onceflow.decisions.commit.pacing import CommitPace, Written
+from onceflow.decisions.commit.state_machine import UNDECIDED, CommitEpochs, EpochState
 from onceflow.engine.clients.context import Context
-from onceflow.engine.clients.positions import record_of
-from onceflow.engine.clients.succession import Report, report_note
+from onceflow.engine.clients.offset_backup import record_of
+from onceflow.engine.clients.upgrade_role import Report, report_note
 from onceflow.engine.commit.membership import departing
-from onceflow.engine.event_time.closing import wall_timers
-from onceflow.engine.records.gate import restamp
-from onceflow.engine.records.input import HeldBy
-from onceflow.engine.records.isolation import REST_FACTOR
+from onceflow.engine.event_time.window_closing import wall_timers
+from onceflow.engine.execution.gate import restamp
+from onceflow.engine.execution.input_partition import HeldBy
+from onceflow.engine.failures.poison_pill_search import REST_FACTOR
 from onceflow.environment import env
 from onceflow.errors import (
     DataAtRisk,
@@ -41,8 +41,8 @@ from onceflow.ids import Offset, Partition
 from onceflow.kafka.errors import ProducerFull
 from onceflow.limits import RETRY_BACKOFF_S_MAX
 from onceflow.observe.catalogue import TransactionOutcome
-from onceflow.observe.events import LogEvent
 from onceflow.observe.health import Heartbeat
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from onceflow.engine.commit.transaction_jobs import TransactionJobs
     from onceflow.engine.commit.unassigned_sends import UnassignedSends
     from onceflow.engine.delivery.two_phase import TwoPhase
-    from onceflow.engine.records.failures import Failures
+    from onceflow.engine.failures.failure_handler import Failures
 
 log = EventLogger(__name__)
 
@@ -258,7 +258,7 @@ class EpochDriver:
             self._stop()
 
     async def commit_regularly(self) -> None:
-        """Request a commit whenever one is due; see `decisions.commit_pace`."""
+        """Request a commit whenever one is due; see `decisions.commit.pacing`."""
         inbox, interval_s = self.inbox, self.context.settings.commit_interval_ms / 1000
         while not inbox.stopped.is_set():
             now_s = env.monotonic()

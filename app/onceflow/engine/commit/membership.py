@@ -8,18 +8,18 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from onceflow.decisions import epoch_events as ev
-from onceflow.decisions.copartition import check_assignment, missing
-from onceflow.engine.records.agent_inspection import topic_names
+from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit.copartition import check_assignment, missing
+from onceflow.engine.topology.agent_inspection import topic_names
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
+from onceflow.kafka.broker_probe import supported_requests
 from onceflow.kafka.configuration import GroupProtocol, Hooks, consumer_config
 from onceflow.kafka.errors import OffsetOutOfRange
-from onceflow.kafka.examining import supported_requests
 from onceflow.kafka.membership import Assignment, require_protocol
 from onceflow.kafka.offsets import Stability
-from onceflow.kafka.poll import Bounds, PollThread
+from onceflow.kafka.poll_thread import Bounds, PollThread
 from onceflow.limits import (
     CLOSE_S_MAX,
     OFFSETS_S_MAX,
@@ -28,18 +28,18 @@ from onceflow.limits import (
     STOP_IN_OUTAGE_S,
 )
 from onceflow.observe.catalogue import RebalanceKind
-from onceflow.observe.events import LogEvent
 from onceflow.observe.health import WorkerState
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.settings import GroupProtocol as SettingsGroupProtocol
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.clients import Clients
     from onceflow.engine.clients.context import Context
-    from onceflow.engine.records.failures import Failures
-    from onceflow.engine.records.inbox import Inbox
-    from onceflow.engine.records.intake import Intake
-    from onceflow.engine.tables.tasks import Tasks
+    from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.engine.execution.epoch_inbox import Inbox
+    from onceflow.engine.failures.failure_handler import Failures
+    from onceflow.engine.intake.record_intake import Intake
+    from onceflow.engine.tasks.task_manager import Tasks
 
 log = EventLogger(__name__)
 

@@ -6,28 +6,28 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from onceflow.decisions.succession import Stage
+from onceflow.decisions.upgrade.cutover import Stage
 from onceflow.engine.clients.context import Context
-from onceflow.engine.clients.succession import Report
+from onceflow.engine.clients.upgrade_role import Report
 from onceflow.engine.event_time.callbacks import Callbacks
-from onceflow.engine.event_time.closing import close_due, is_wall_due, wall_timers
-from onceflow.engine.records.sender import Sender
-from onceflow.engine.stores.by_clock import Clock
-from onceflow.engine.stores.seal import Sealed, seal
+from onceflow.engine.event_time.window_closing import close_due, is_wall_due, wall_timers
+from onceflow.engine.output.sender import Sender
+from onceflow.engine.stores.epoch_seal import Sealed, seal
+from onceflow.engine.stores.expiry import Clock
 from onceflow.engine.stores.table_partition import keep_cells
 from onceflow.ids import Offset, Partition, Stamp
 from onceflow.observe import catalogue
 from onceflow.observe.health import WorkerState
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.clients import Clients
+    from onceflow.engine.clients.kafka_clients import Clients
     from onceflow.engine.commit.membership import Membership
-    from onceflow.engine.commit.standby import StandbyEpochs
+    from onceflow.engine.commit.upgrade_listener import StandbyEpochs
     from onceflow.engine.delivery.participants import Participants
     from onceflow.engine.event_time.punctuation import Punctuator
-    from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
-    from onceflow.engine.records.intake import Intake
-    from onceflow.engine.tables.tasks import Tasks
+    from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
+    from onceflow.engine.intake.record_intake import Intake
+    from onceflow.engine.tasks.task_manager import Tasks
 
 
 @dataclass(eq=False)

@@ -1,4 +1,4 @@
-"""Takes over partitions: performs the effects that `decisions.takeover` returns."""
+"""Takes over partitions: performs the effects that `decisions.commit.takeover` returns."""
 
 from __future__ import annotations
 
@@ -8,32 +8,32 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, assert_never
 
-from onceflow.decisions import branches as bs
-from onceflow.decisions import epoch_events as ev
-from onceflow.decisions import takeover as td
-from onceflow.decisions.crash_points import CrashPoint
-from onceflow.decisions.epoch_effects import BeginTakeover
-from onceflow.decisions.known_topics import KnownTopic, changed
-from onceflow.decisions.marker import KeptPosition, forgotten
-from onceflow.decisions.succession import SILENT
-from onceflow.engine.clients.clients import log_pending
+from onceflow.decisions.commit import branch_recovery as bs
+from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import takeover as td
+from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.commit.effects import BeginTakeover
+from onceflow.decisions.commit.marker import KeptPosition, forgotten
+from onceflow.decisions.topic_identity import KnownTopic, changed
+from onceflow.decisions.upgrade.cutover import SILENT
 from onceflow.engine.clients.context import Context
+from onceflow.engine.clients.kafka_clients import log_pending
 from onceflow.engine.joins.table_join import look_back
-from onceflow.engine.tables.earlier import EARLIER_RECORDS_MAX, Lack
 from onceflow.engine.tables.global_table import changelogs_of
+from onceflow.engine.tasks.table_backfill import EARLIER_RECORDS_MAX, Lack
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Offset, Partition
 from onceflow.kafka.offsets import Pending, Stability
 from onceflow.observe import catalogue
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.clients import Clients
-    from onceflow.engine.clients.positions import Positions
+    from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.engine.clients.offset_backup import Positions
     from onceflow.engine.commit.membership import Membership
     from onceflow.engine.delivery.branch_resolution import BranchSteps
-    from onceflow.engine.tables.tasks import Tasks
+    from onceflow.engine.tasks.task_manager import Tasks
     from onceflow.kafka.admin import TopicDescription
 
 log = EventLogger(__name__)

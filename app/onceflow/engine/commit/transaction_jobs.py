@@ -17,17 +17,17 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-from onceflow.decisions import epoch_effects as fx
-from onceflow.decisions import epoch_events as ev
-from onceflow.decisions.crash_points import CrashPoint
-from onceflow.decisions.epoch_positions import EpochKind, PendingTransaction
-from onceflow.decisions.marker import Handover
-from onceflow.engine.clients.clients import log_pending
+from onceflow.decisions.commit import effects as fx
+from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.commit.marker import Handover
+from onceflow.decisions.commit.offset_tracking import EpochKind, PendingTransaction
 from onceflow.engine.clients.context import wall_ms
-from onceflow.engine.clients.positions import WorkerPlace, record_of
-from onceflow.engine.clients.succession import begun_note
-from onceflow.engine.clients.upgrade_notes import manifest_note
-from onceflow.engine.records.inbox import EpochEnded, Inbox
+from onceflow.engine.clients.kafka_clients import log_pending
+from onceflow.engine.clients.offset_backup import WorkerPlace, record_of
+from onceflow.engine.clients.upgrade_metadata import manifest_note
+from onceflow.engine.clients.upgrade_role import begun_note
+from onceflow.engine.execution.epoch_inbox import EpochEnded, Inbox
 from onceflow.engine.tables.global_table import changelogs_of
 from onceflow.environment import env
 from onceflow.errors import (
@@ -42,18 +42,18 @@ from onceflow.kafka.offsets import Pending, Stability
 from onceflow.kafka.producer import EndOutcome, EndResult, ProducerFull, TransactionalProducer
 from onceflow.kafka.threads import CallTimedOut
 from onceflow.limits import COMMIT_S_MAX, FLUSH_S_MAX, SEND_OFFSETS_S_MAX
-from onceflow.observe.board import EndedEpoch
 from onceflow.observe.catalogue import TransactionOutcome
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
+from onceflow.observe.status_snapshot import EndedEpoch
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.clients import Clients
     from onceflow.engine.clients.context import Context
-    from onceflow.engine.clients.positions import Positions
+    from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.engine.clients.offset_backup import Positions
     from onceflow.engine.commit.membership import Membership
-    from onceflow.engine.commit.moments import Moments
-    from onceflow.engine.records.refusals import Refusals
+    from onceflow.engine.commit.replay_checkpointer import Moments
+    from onceflow.engine.failures.txn_error_attribution import Refusals
 
 log = EventLogger(__name__)
 

@@ -15,15 +15,15 @@ from onceflow.errors import ConfigError, OnceflowError, SerializationError
 from onceflow.kafka.producer import EndOutcome, EndResult, TransactionalProducer
 from onceflow.kafka.threads import CallTimedOut
 from onceflow.limits import COMMIT_S_MAX, FLUSH_S_MAX, REFUSED_BACKOFF_S
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.clients import Clients
     from onceflow.engine.clients.context import Context
-    from onceflow.engine.records.inbox import Inbox
-    from onceflow.engine.records.refusals import Refusals
-    from onceflow.engine.records.sender import Sender
+    from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.engine.execution.epoch_inbox import Inbox
+    from onceflow.engine.failures.txn_error_attribution import Refusals
+    from onceflow.engine.output.sender import Sender
 
 log = EventLogger(__name__)
 

@@ -1,9 +1,9 @@
 """Performs the steps that resolve branches in two-phase sinks.
 
-Takeovers and the scan (both in `decisions.branches`) decide. The scan runs once a minute and cleans
-up branches, and transactions in the register, that no takeover will see. Each effect is performed
-here and answered by one event. Calls to servers that do not answer are repeated without end:
-nothing may be claimed or given up before the answer is known.
+Takeovers and the scan (both in `decisions.commit.branch_recovery`) decide. The scan runs once a
+minute and cleans up branches, and transactions in the register, that no takeover will see. Each
+effect is performed here and answered by one event. Calls to servers that do not answer are repeated
+without end: nothing may be claimed or given up before the answer is known.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, assert_never
 
-from onceflow.decisions import branches as bs
-from onceflow.decisions.branches import unreleased
-from onceflow.decisions.crash_points import CrashPoint
-from onceflow.decisions.marker import NO_COMMIT_EPOCH, CommittedOffset, unknown
-from onceflow.engine.clients.clients import Clients, read_by_owner, transactional_ids
+from onceflow.decisions.commit import branch_recovery as bs
+from onceflow.decisions.commit.branch_recovery import unreleased
+from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.commit.marker import NO_COMMIT_EPOCH, CommittedOffset, unknown
+from onceflow.engine.clients.kafka_clients import Clients, read_by_owner, transactional_ids
 from onceflow.environment import env
 from onceflow.errors import (
     DataAtRisk,
@@ -33,14 +33,14 @@ from onceflow.kafka.threads import CallThread
 from onceflow.limits import FENCE_S_MAX, SCAN_INTERVAL_S
 from onceflow.observe import catalogue
 from onceflow.observe.catalogue import BranchEnd
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import Context
-    from onceflow.engine.delivery.ledger import Ledger
+    from onceflow.engine.delivery.coordinator_reports import Ledger
     from onceflow.engine.delivery.participants import Participants
-    from onceflow.engine.records.inbox import Inbox
+    from onceflow.engine.execution.epoch_inbox import Inbox
 
 log = EventLogger(__name__)
 

@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from onceflow.decisions.crash_points import CrashPoint
+from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.outbox import OutboxLog, Progress, mismatch, parts_of
 from onceflow.engine.clients.context import Context, wall_ms
 from onceflow.engine.delivery.participants import STUCK_FACTOR
-from onceflow.engine.records.dead_letters import ROWS, SINK, headers_of
+from onceflow.engine.failures.dead_letters import ROWS, SINK, headers_of
 from onceflow.environment import env
 from onceflow.errors import (
     DataAtRisk,
@@ -30,7 +30,7 @@ from onceflow.errors import (
     Unreachable,
 )
 from onceflow.ids import Partition, is_same_topic
-from onceflow.kafka.changelog import LOG_START, ChangelogReader
+from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
 from onceflow.kafka.records import Run
 from onceflow.kafka.threads import CallThread
 from onceflow.limits import (
@@ -49,18 +49,18 @@ from onceflow.limits import (
     TRIM_INTERVAL_S,
 )
 from onceflow.observe import catalogue
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import redact_text
+from onceflow.safe_text import utf8
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OnRefused, OutboxRun, OutboxSink, ProgressMoved, RefusedMessage
 from onceflow.sinks.sql_outbox import readable
-from onceflow.texts import utf8
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.clients import Clients
-    from onceflow.engine.records.inbox import Inbox
-    from onceflow.engine.records.sender import Sender
+    from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.engine.execution.epoch_inbox import Inbox
+    from onceflow.engine.output.sender import Sender
 
 log = EventLogger(__name__)
 

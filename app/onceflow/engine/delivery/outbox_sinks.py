@@ -11,21 +11,21 @@ import asyncio
 from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.engine.clients.context import Context
-from onceflow.engine.clients.topics import OUTBOX_CONFIG, TopicPlan, outbox_topic
+from onceflow.engine.clients.topic_creation import OUTBOX_CONFIG, TopicPlan, outbox_topic
 from onceflow.engine.delivery.outbox_applier import Applier
 from onceflow.engine.delivery.participants import encoded_for, record_of, sinks_by_name
-from onceflow.engine.records.reader import Reader
+from onceflow.engine.execution.stream_reader import Reader
 from onceflow.errors import ConfigError
 from onceflow.limits import OUTBOX_STOP_S
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OnRefused, OutboxSink
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.clients import Clients
-    from onceflow.engine.records.inbox import Inbox
-    from onceflow.engine.records.sender import Sender
+    from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.engine.execution.epoch_inbox import Inbox
+    from onceflow.engine.output.sender import Sender
 
 log = EventLogger(__name__)
 

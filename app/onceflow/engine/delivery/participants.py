@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from faust.types import AppT, TopicT
 
-from onceflow.decisions.branches import Participants as Configured
-from onceflow.decisions.crash_points import CrashPoint
-from onceflow.engine.records.effects import SINK_ROWS, admit_effect
-from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
-from onceflow.engine.records.reader import Batch, Blamed, HandedOut, Reader, Suspected
+from onceflow.decisions.commit.branch_recovery import Participants as Configured
+from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.engine.execution.effect_admission import SINK_ROWS, admit_effect
+from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
+from onceflow.engine.execution.stream_reader import Batch, Blamed, HandedOut, Reader, Suspected
 from onceflow.environment import env
 from onceflow.errors import (
     ConfigError,
@@ -39,18 +39,18 @@ from onceflow.limits import (
     PARTICIPANTS_MAX,
 )
 from onceflow.observe import catalogue
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.clients import Clients
     from onceflow.engine.clients.context import Context
-    from onceflow.engine.clients.succession import Succession
-    from onceflow.engine.delivery.ledger import Ledger
-    from onceflow.engine.records.event import RecordEvent
-    from onceflow.engine.records.gate import Gate
+    from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.engine.clients.upgrade_role import Succession
+    from onceflow.engine.delivery.coordinator_reports import Ledger
+    from onceflow.engine.execution.event import RecordEvent
+    from onceflow.engine.execution.gate import Gate
     from onceflow.sinks.outbox import OutboxSink
 
 log = EventLogger(__name__)

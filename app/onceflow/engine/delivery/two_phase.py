@@ -23,13 +23,13 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from onceflow.decisions import epoch_effects as fx
-from onceflow.decisions import epoch_events as ev
-from onceflow.decisions.branches import Contradiction, HeuristicFound
-from onceflow.decisions.commit_epoch import EpochState
-from onceflow.decisions.crash_points import CrashPoint
-from onceflow.decisions.failures import EQUAL_FAILURES
-from onceflow.engine.records.ending_here import Fault
+from onceflow.decisions.commit import effects as fx
+from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit.branch_recovery import Contradiction, HeuristicFound
+from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.commit.state_machine import EpochState
+from onceflow.decisions.error_policy import EQUAL_FAILURES
+from onceflow.engine.failures.skip_without_abort import Fault
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, ParticipantUnavailable, RowsRefused, Superseded
 from onceflow.ids import BranchId, CommitEpoch, Offset, Partition
@@ -40,18 +40,18 @@ from onceflow.limits import (
     PREPARE_S_MAX,
 )
 from onceflow.observe import catalogue
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.sinks.participant import Participant
 from onceflow.sinks.rows import REFUSED_S_MAX
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import Context
-    from onceflow.engine.delivery.ledger import Ledger
+    from onceflow.engine.delivery.coordinator_reports import Ledger
     from onceflow.engine.delivery.participants import BufferedRows, Participants, Seat
-    from onceflow.engine.records.failures import Failures
-    from onceflow.engine.records.inbox import Inbox
-    from onceflow.engine.records.input import Inputs
+    from onceflow.engine.execution.epoch_inbox import Inbox
+    from onceflow.engine.execution.input_partition import Inputs
+    from onceflow.engine.failures.failure_handler import Failures
 
 log = EventLogger(__name__)
 

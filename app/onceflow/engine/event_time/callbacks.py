@@ -17,11 +17,11 @@ from types import coroutine
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from onceflow.engine.clients.context import Context
-from onceflow.engine.records.event import RecordEvent, RecordRef, current_event_ref
-from onceflow.engine.records.gate import Gate
-from onceflow.engine.records.inbox import EndsWithEpoch, EpochEnded
-from onceflow.engine.records.reader import Batch
-from onceflow.engine.records.user_errors import reraise_interruption
+from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
+from onceflow.engine.execution.event import RecordEvent, RecordRef, current_event_ref
+from onceflow.engine.execution.gate import Gate
+from onceflow.engine.execution.stream_reader import Batch
+from onceflow.engine.execution.user_errors import reraise_interruption
 from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.environment import env
@@ -29,10 +29,10 @@ from onceflow.errors import ProcessingError, StaleAttempt
 from onceflow.ids import Partition, Stamp, TaskId
 from onceflow.kafka.records import Run
 from onceflow.limits import CLOSING_S_MAX, CLOSING_SHARE, CLOSING_TIMES_BOUNDED
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
+from onceflow.safe_text import text_of
 from onceflow.settings import OnError
-from onceflow.texts import text_of
 
 if TYPE_CHECKING:
     from onceflow.engine.stores.task import OpenTasks

@@ -13,10 +13,10 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, cast
 
 from onceflow.engine.event_time.due_rows import window_arguments
-from onceflow.engine.event_time.timed_partition import TimedPartition
+from onceflow.engine.event_time.timer_partition import TimedPartition
 from onceflow.engine.stores.table_partition import Cell, TablePartition
 from onceflow.state.keys import decode_seconds
-from onceflow.state.timed_rows import split_alarm
+from onceflow.state.timer_rows import split_alarm
 
 if TYPE_CHECKING:
     from onceflow.engine.event_time.callbacks import CallbackArguments

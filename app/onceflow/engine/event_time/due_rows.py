@@ -10,7 +10,7 @@ from abc import abstractmethod
 from bisect import insort
 from collections.abc import Iterable, Iterator
 
-from onceflow.decisions.due import DueEntries
+from onceflow.decisions.event_time.firing_order import DueEntries
 from onceflow.engine.event_time.callbacks import CallbackArguments
 from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.engine.stores.table_partition import ABSENT, TablePartition

@@ -20,22 +20,22 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions import epoch_events as ev
+from onceflow.decisions.commit import events as ev
 from onceflow.engine.event_time.callbacks import Callbacks, GivenUp
 from onceflow.engine.event_time.due_queues import DueQueue, queue_of
-from onceflow.engine.event_time.timed_partition import TimedPartition
-from onceflow.engine.event_time.watermarks import (
+from onceflow.engine.event_time.reader_watermarks import (
     UNKNOWN_MS,
     ReaderTime,
     finished_position,
     slowest_ms,
 )
-from onceflow.engine.records.effects import fail_attempt
-from onceflow.engine.records.event import current_record
-from onceflow.engine.records.graph import may_be_shared
-from onceflow.engine.records.lockstep import let_catch_up
-from onceflow.engine.records.open_records import LatestTime
+from onceflow.engine.event_time.timer_partition import TimedPartition
+from onceflow.engine.execution.effect_admission import fail_attempt
+from onceflow.engine.execution.event import current_record
+from onceflow.engine.execution.reader_lockstep import let_catch_up
+from onceflow.engine.execution.uncommitted_records import LatestTime
 from onceflow.engine.stores.stored_table import StoredTable
+from onceflow.engine.topology.dataflow_graph import may_be_shared
 from onceflow.environment import env
 from onceflow.errors import ProcessingError, StaleAttempt
 from onceflow.ids import Partition, TaskId
@@ -43,13 +43,13 @@ from onceflow.observe import catalogue
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import Context
-    from onceflow.engine.event_time.task_clocks import TaskClocks
-    from onceflow.engine.records.failures import Failures
-    from onceflow.engine.records.gate import Cursor, Gate
-    from onceflow.engine.records.graph import Graph
-    from onceflow.engine.records.reader import Batch
+    from onceflow.engine.event_time.task_watermarks import TaskClocks
+    from onceflow.engine.execution.gate import Cursor, Gate
+    from onceflow.engine.execution.stream_reader import Batch
+    from onceflow.engine.failures.failure_handler import Failures
     from onceflow.engine.stores.table_partition import TablePartition
     from onceflow.engine.stores.task import Task
+    from onceflow.engine.topology.dataflow_graph import Graph
 
 _TURN_S: Final = 0.005
 """How long callbacks run before other tasks of the event loop do, and how often a paused reader
@@ -84,7 +84,9 @@ class _ClockedTable:
 
 @dataclass(slots=True, eq=False)
 class _Schedule:
-    """The tables of one task in the order of `decisions.due`, and its readers, for one epoch."""
+    """The tables of one task in the order of `decisions.event_time.firing_order`, and its readers,
+    for one epoch.
+    """
 
     task: Task
     tables: Sequence[_ClockedTable]

@@ -1,9 +1,10 @@
 """Session windows: ``app.Table(...).session(gap, merge=...)``, one window per visit of a key.
 
-`decisions.sessions` says which records belong together. ``table[key]`` is the session of the
-current record: a write extends it, connects it with its neighbour, or begins a new one. The rows
-have the open sessions, not their records, so that a long session costs no more than a short one. A
-key has one row with its open sessions; if they are more than that takes, further ones, its *pages*.
+`decisions.event_time.session_windows` says which records belong together. ``table[key]`` is the
+session of the current record: a write extends it, connects it with its neighbour, or begins a new
+one. The rows have the open sessions, not their records, so that a long session costs no more than a
+short one. A key has one row with its open sessions; if they are more than that takes, further ones,
+its *pages*.
 """
 
 from __future__ import annotations
@@ -14,25 +15,25 @@ from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from faust.tables.wrappers import WindowWrapper as FaustWindowWrapper
 
-from onceflow.decisions.sessions import FIRST, Pages, SessionWindows
-from onceflow.decisions.spans import Span, TimedRow, size_bytes
+from onceflow.decisions.event_time.session_windows import FIRST, Pages, SessionWindows
+from onceflow.decisions.event_time.timer_index import Span, TimedRow, size_bytes
 from onceflow.engine.event_time.callbacks import CallbackArguments
-from onceflow.engine.event_time.grace_table import MergedSet, check_reader, set_aside
-from onceflow.engine.event_time.timed_partition import TimedCodec, TimedPartition, kind_of
+from onceflow.engine.event_time.grace_window_table import MergedSet, check_reader, set_aside
+from onceflow.engine.event_time.timer_partition import TimedCodec, TimedPartition, kind_of
 from onceflow.engine.event_time.windowed_table import WindowSet, WindowWrapper
-from onceflow.engine.records.engine_loop import WrongThread, from_any_thread
-from onceflow.engine.records.event import RecordEvent, current_record
-from onceflow.engine.records.reader import Batch
-from onceflow.engine.stores.by_clock import StoredGrace
-from onceflow.engine.stores.lookups import LookupsOfTable
+from onceflow.engine.execution.engine_loop import WrongThread, from_any_thread
+from onceflow.engine.execution.event import RecordEvent, current_record
+from onceflow.engine.execution.stream_reader import Batch
+from onceflow.engine.stores.expiry import StoredGrace
+from onceflow.engine.stores.query_lookup import LookupsOfTable
 from onceflow.engine.stores.stored_table import StoredTable, check_merge, given_ms
 from onceflow.engine.stores.table_partition import ABSENT, Cell
 from onceflow.errors import ConfigError
 from onceflow.state.keys import GRACE_KEY
-from onceflow.state.timed_rows import page_key, unpack
+from onceflow.state.timer_rows import page_key, unpack
 
 if TYPE_CHECKING:
-    from onceflow.decisions.windows import WindowRange
+    from onceflow.decisions.event_time.fixed_windows import WindowRange
 
 
 def with_sessions(

@@ -1,8 +1,8 @@
 """Windows that end at each record: tables with ``sliding(size, merge=)``.
 
-`decisions.sliding` says in which blocks of time a key's values lie. Each block is a row, with the
-block as its window: ``[key,[start,end]]`` in the changelog. Its value is JSON:
-``[[times],[values]]`` or, if the block is split, ``[[first times],[last times],[merged values]]``.
+`decisions.event_time.sliding_windows` says in which blocks of time a key's values lie. Each block
+is a row, with the block as its window:
+``[key,[start,end]]`` in the changelog. Its value is JSON: ``[[times],[values]]`` or, if the block is split, ``[[first times],[last times],[merged values]]``.
 Blocks are deleted like windows with grace, but without a callback.
 """
 
@@ -12,8 +12,8 @@ from collections.abc import Callable
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from onceflow.columns.jsontext import plain_json
-from onceflow.decisions.sliding import (
+from onceflow.columns.json_parsing import plain_json
+from onceflow.decisions.event_time.sliding_windows import (
     Block,
     Blocks,
     Content,
@@ -22,7 +22,7 @@ from onceflow.decisions.sliding import (
     bounds_s,
     values_between,
 )
-from onceflow.engine.event_time.grace_table import (
+from onceflow.engine.event_time.grace_window_table import (
     GracePartition,
     GraceWrapper,
     MergedSet,
@@ -34,10 +34,11 @@ from onceflow.engine.event_time.windowed_table import (
     WindowSet,
     WindowWrapper,
 )
-from onceflow.engine.records.engine_loop import WrongThread, from_any_thread
-from onceflow.engine.records.event import current_record
-from onceflow.engine.records.json_codec import is_json
-from onceflow.engine.records.json_notes import (
+from onceflow.engine.execution.engine_loop import WrongThread, from_any_thread
+from onceflow.engine.execution.event import current_record
+from onceflow.engine.serde.json_codec import is_json
+from onceflow.engine.serde.object_state import ANY, Items, UnstorableError, capture, restore
+from onceflow.engine.serde.typed_json import (
     BY_TYPE,
     noted_row,
     read_value,
@@ -45,14 +46,13 @@ from onceflow.engine.records.json_notes import (
     with_state,
     write_value,
 )
-from onceflow.engine.records.state_forms import ANY, Items, UnstorableError, capture, restore
-from onceflow.engine.stores.declared_values import presented_row
 from onceflow.engine.stores.stored_table import StoredTable, check_merge, given_ms
 from onceflow.engine.stores.table_partition import ABSENT, Cell
+from onceflow.engine.stores.typed_values import presented_row
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.decisions.windows import HoppingWindows
+    from onceflow.decisions.event_time.fixed_windows import HoppingWindows
     from onceflow.engine.stores.table_codec import PlainCodec
 
 

@@ -19,14 +19,14 @@ from faust.types import EventT
 from faust.utils import iso8601
 from mode.utils.times import want_seconds
 
-from onceflow.columns.moments import PLAUSIBLE_UNTIL_MS, is_digits, ms_of
-from onceflow.decisions.grace import ExpiringWindows
+from onceflow.columns.timestamps import PLAUSIBLE_UNTIL_MS, is_digits, ms_of
+from onceflow.decisions.event_time.grace_period import ExpiringWindows
 from onceflow.engine.event_time.callbacks import CallbackArguments
 from onceflow.engine.event_time.due_rows import MORE, DueWindows
-from onceflow.engine.records.engine_loop import WrongThread
-from onceflow.engine.records.event import RecordEvent, present_ref
-from onceflow.engine.stores.by_clock import Clock
-from onceflow.engine.stores.lookups import LookupsOfTable
+from onceflow.engine.execution.engine_loop import WrongThread
+from onceflow.engine.execution.event import RecordEvent, present_ref
+from onceflow.engine.stores.expiry import Clock
+from onceflow.engine.stores.query_lookup import LookupsOfTable
 from onceflow.engine.stores.stored_table import StoredTable, TableKind
 from onceflow.engine.stores.table_codec import PlainCodec
 from onceflow.engine.stores.table_partition import ABSENT, Cell, KeyConflict, TablePartition
@@ -36,7 +36,7 @@ from onceflow.state.restore import KeyLayout
 from onceflow.state.set_rows import BYTES_SHOWN
 
 if TYPE_CHECKING:
-    from onceflow.decisions.windows import HoppingWindows
+    from onceflow.decisions.event_time.fixed_windows import HoppingWindows
 
 
 _new: Final = cast("Any", object.__new__)

@@ -21,14 +21,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from faust.serializers.codecs import Codec
 
-from onceflow.decisions.epoch_events import Start
-from onceflow.decisions.joins import JoinKind
-from onceflow.decisions.table_joins import Pair, pair_of
+from onceflow.decisions.commit.events import Start
+from onceflow.decisions.joins.stream_join import JoinKind
+from onceflow.decisions.joins.table_join import Pair, pair_of
 from onceflow.engine.clients.context import DeclaredJoin, context_of
-from onceflow.engine.clients.topics import REPARTITION_CONFIG, plan_partitions
-from onceflow.engine.records.json_notes import note_before
-from onceflow.engine.records.sender import sender_of
-from onceflow.engine.stores.seal import produce_results
+from onceflow.engine.clients.topic_creation import REPARTITION_CONFIG, plan_partitions
+from onceflow.engine.output.sender import sender_of
+from onceflow.engine.serde.typed_json import note_before
+from onceflow.engine.stores.epoch_seal import produce_results
 from onceflow.engine.stores.stored_table import StoredTable, TableKind
 from onceflow.engine.stores.table_codec import PlainCodec
 from onceflow.engine.stores.table_partition import Cell, TablePartition
@@ -36,11 +36,11 @@ from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.ids import Incarnation, Partition, TaskId
 from onceflow.observe import catalogue
-from onceflow.state.joined_rows import pack_pair, unpack_pair
+from onceflow.state.join_buffer_rows import pack_pair, unpack_pair
 from onceflow.state.restore import KeyLayout
 
 if TYPE_CHECKING:
-    from onceflow.engine.event_time.task_clocks import TaskClocks
+    from onceflow.engine.event_time.task_watermarks import TaskClocks
     from onceflow.kafka.producer import TransactionalProducer
 
 

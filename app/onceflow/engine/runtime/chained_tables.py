@@ -3,7 +3,7 @@
 A window's result is emitted a grace period after its event time. If both tables advanced to the
 same time, the result would be late for a downstream window that has closed meanwhile. So a
 downstream table advances only to just before the earliest result that can still be emitted for it.
-`engine.event_time.following` enforces the same rule while there is input.
+`engine.event_time.upstream_watermarks` enforces the same rule while there is input.
 
 Tables with the same input topics share one watermark, so limits apply per set of input topics.
 Within a cycle there is no limit, because every table would wait for itself.
@@ -14,11 +14,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from onceflow.decisions.clocks import Feeds
+from onceflow.decisions.event_time.watermarks import Feeds
 from onceflow.engine.tables.aggregate import WindowedAggregate
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.parts import Parts
+    from onceflow.engine.runtime.wiring import Parts
 
 _BEFORE_END_MS = 100
 """Faust's windows end this long before the next one starts, and results have that timestamp."""

@@ -17,17 +17,17 @@ from collections.abc import Collection, Sequence
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final
 
-from onceflow.elsewhere import is_elsewhere
-from onceflow.engine.runtime.topology import stream_topics
+from onceflow.engine.runtime.topology_description import stream_topics
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.kafka.admin import Admin
+from onceflow.kafka.blocking_requests import describe_topics
 from onceflow.kafka.errors import require_listener
-from onceflow.kafka.queries import describe_topics
 from onceflow.limits import ADMIN_ATTEMPT_S
+from onceflow.name_suffix import is_elsewhere
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import Context
-    from onceflow.engine.runtime.parts import Parts
+    from onceflow.engine.runtime.wiring import Parts
 
 FORM_VARIABLE: Final = "ONCEFLOW_GROUP_BY_NAMES"
 """Has the value "long" or "short", and overrides the form that the settings imply."""

@@ -15,29 +15,29 @@ from faust.types import AppT
 from onceflow.columns.arrow import load_if_imported
 from onceflow.decisions.rescale import Stage
 from onceflow.engine.clients.concurrency import concurrently
-from onceflow.engine.clients.topics import DEAD_LETTERS
+from onceflow.engine.clients.topic_creation import DEAD_LETTERS
 from onceflow.engine.event_time.punctuation import Punctuator
-from onceflow.engine.records.agent_inspection import topic_names
-from onceflow.engine.records.call_guard import CallGuard
-from onceflow.engine.records.failures import options_of
-from onceflow.engine.records.input import HeldBy
-from onceflow.engine.runtime.background import BackgroundTasks
-from onceflow.engine.runtime.ended import leave
-from onceflow.engine.runtime.ending import BoundedRun
-from onceflow.engine.runtime.lookups import look_up
-from onceflow.engine.runtime.parts import Parts
-from onceflow.engine.runtime.queries import Queries
+from onceflow.engine.execution.external_call_guard import CallGuard
+from onceflow.engine.execution.input_partition import HeldBy
+from onceflow.engine.failures.failure_handler import options_of
+from onceflow.engine.runtime.background_tasks import BackgroundTasks
+from onceflow.engine.runtime.bounded_run import BoundedRun
+from onceflow.engine.runtime.fatal_error import leave
+from onceflow.engine.runtime.query_lookup import look_up
+from onceflow.engine.runtime.query_service import Queries
 from onceflow.engine.runtime.repartition_names import check_names
-from onceflow.engine.runtime.standstill import StandstillWatch
-from onceflow.engine.runtime.status import StatusCollector
-from onceflow.engine.runtime.succession_watch import SuccessionWatch
-from onceflow.engine.runtime.topology import standing_still, warn_of_left
-from onceflow.engine.stores.follow import let_wait
+from onceflow.engine.runtime.stall_detection import StandstillWatch
+from onceflow.engine.runtime.status_collector import StatusCollector
+from onceflow.engine.runtime.topology_description import standing_still, warn_of_left
+from onceflow.engine.runtime.upgrade_watcher import SuccessionWatch
+from onceflow.engine.runtime.wiring import Parts
+from onceflow.engine.stores.topic_materialization import let_wait
+from onceflow.engine.topology.agent_inspection import topic_names
 from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, ConfigError, DataAtRisk
-from onceflow.http.asked import Answering
-from onceflow.http.protection import Protection
-from onceflow.http.questions import Workers
+from onceflow.http.access_control import Protection
+from onceflow.http.query_api import Workers
+from onceflow.http.query_handoff import Answering
 from onceflow.http.server import AddressOrigin, HttpAddress, HttpServer, Served
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.admin import MetadataCache
@@ -50,8 +50,8 @@ from onceflow.limits import (
     YOUNG_OBJECTS_MAX,
 )
 from onceflow.observe import catalogue
-from onceflow.observe.events import LogEvent
 from onceflow.observe.health import Heartbeat, TaskState, WorkerState
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger, announce, bind_process
 from onceflow.settings import Settings
 

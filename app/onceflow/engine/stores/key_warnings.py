@@ -19,14 +19,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, Final
 
-from onceflow.engine.stores.seal import SealedRows
+from onceflow.engine.stores.epoch_seal import SealedRows
 from onceflow.engine.stores.table_partition import ABSENT, TablePartition
 from onceflow.kafka.partitioner import partition_for, partitions_for
 from onceflow.kafka.records import Run
 from onceflow.limits import WATCHED_KEYS_MAX
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.schemas.schema_text import without_prefix
+from onceflow.schemas.registered_schema import without_prefix
 from onceflow.state.keys import GRACE_KEY, record_key, to_changelog
 from onceflow.state.set_rows import BYTES_SHOWN
 

@@ -24,33 +24,33 @@ from faust.types import AppT, TopicT
 from mode.utils.times import want_seconds
 
 from onceflow.engine.clients.context import Context, context_of
-from onceflow.engine.records.agent_inspection import Mentioned, mentioned_by
-from onceflow.engine.records.codecs import Codecs
-from onceflow.engine.records.effects import TABLE_WRITE, admit_effect
-from onceflow.engine.records.engine_loop import WrongThread, from_any_thread
-from onceflow.engine.records.event import (
+from onceflow.engine.execution.effect_admission import TABLE_WRITE, admit_effect
+from onceflow.engine.execution.engine_loop import WrongThread, from_any_thread
+from onceflow.engine.execution.event import (
     AheadEvent,
     RecordEvent,
     present_ref,
     refuse_ahead,
 )
-from onceflow.engine.records.gate import Gate, gate_of
-from onceflow.engine.records.json_codec import is_json
-from onceflow.engine.records.schema_codec import naming_codec
-from onceflow.engine.records.sender import sender_of
-from onceflow.engine.stores.ahead_reads import AheadReads
-from onceflow.engine.stores.by_clock import Clock
+from onceflow.engine.execution.gate import Gate, gate_of
+from onceflow.engine.output.sender import sender_of
+from onceflow.engine.serde.json_codec import is_json
+from onceflow.engine.serde.schema_codec import naming_codec
+from onceflow.engine.serde.topic_codecs import Codecs
+from onceflow.engine.stores.async_io_reads import AheadReads
+from onceflow.engine.stores.epoch_seal import SealedRows
+from onceflow.engine.stores.expiry import Clock
 from onceflow.engine.stores.key_warnings import (
     SplitKeys,
     StrayReads,
     warn_of_changed_keys,
     warn_of_placement,
 )
-from onceflow.engine.stores.seal import SealedRows
-from onceflow.engine.stores.stored_kind import has_other_kind
-from onceflow.engine.stores.stores import stores_of
+from onceflow.engine.stores.store_manager import stores_of
 from onceflow.engine.stores.table_codec import PlainCodec
+from onceflow.engine.stores.table_kind_check import has_other_kind
 from onceflow.engine.stores.table_partition import ABSENT, TablePartition, savepoint_of
+from onceflow.engine.topology.agent_inspection import Mentioned, mentioned_by
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OutsideRecord, TopologyError
 from onceflow.state.keys import BOUNDS_BYTES
@@ -58,7 +58,7 @@ from onceflow.state.restore import KeyLayout
 
 if TYPE_CHECKING:
     from onceflow.columns.batch import RecordBatch
-    from onceflow.decisions.windows import HoppingWindows
+    from onceflow.decisions.event_time.fixed_windows import HoppingWindows
 
 
 class TableMapping(FaustTable):
@@ -265,7 +265,9 @@ _KEYS_FROM = {KeyLayout.PLAIN: 0, KeyLayout.WINDOWED: BOUNDS_BYTES}
 
 
 class Grace(Protocol):
-    """Says which rows are over for good at a clock of event time, as in `decisions.grace`."""
+    """Says which rows are over for good at a clock of event time, as in
+    `decisions.event_time.grace_period`.
+    """
 
     @property
     def grace_ms(self) -> int:

@@ -18,23 +18,23 @@ from uuid import UUID
 from faust.exceptions import KeyDecodeError
 from faust.types import ModelT
 
-from onceflow.columns.classes import alternatives_of, is_named_tuple, types_in
-from onceflow.columns.jsontext import read_strictly, write_plain
-from onceflow.columns.models import has_fields
-from onceflow.engine.records.json_codec import is_json, json_of
-from onceflow.engine.records.json_notes import (
-    note_before,
-    note_of,
-    restored,
-    spelled,
-)
-from onceflow.engine.records.key_codecs import key_decoder
-from onceflow.engine.records.key_identity import (
+from onceflow.columns.json_parsing import read_strictly, write_plain
+from onceflow.columns.model_decoding import has_fields
+from onceflow.columns.type_inspection import alternatives_of, is_named_tuple, types_in
+from onceflow.engine.serde.json_codec import is_json, json_of
+from onceflow.engine.serde.key_codecs import key_decoder
+from onceflow.engine.serde.key_identity import (
     Variety,
     check_whole,
     is_compared_by_fields,
     key_json,
     variety_of,
+)
+from onceflow.engine.serde.typed_json import (
+    note_before,
+    note_of,
+    restored,
+    spelled,
 )
 from onceflow.engine.stores.value_codec import ValueCodec
 from onceflow.errors import SerializationError

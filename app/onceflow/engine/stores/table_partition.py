@@ -15,15 +15,15 @@ from typing import Any, Final, Protocol
 
 from faust.exceptions import KeyDecodeError
 
-from onceflow.decisions.ending import Dues
-from onceflow.decisions.table_joins import Change
-from onceflow.engine.records.event import RecordEvent, present_ref
-from onceflow.engine.records.json_notes import note_before
-from onceflow.engine.records.key_identity import Variety, classes_of, is_nominal, key_json
-from onceflow.engine.records.undo import Savepoint
-from onceflow.engine.stores.by_clock import ByClock, ExpiredRows, Expiry, StoredGrace
-from onceflow.engine.stores.seal import SealedRows
-from onceflow.engine.stores.spellings import Seek, StoreKeys, equal_keys, is_alike, seek_in
+from onceflow.decisions.event_time.bounded_run import Dues
+from onceflow.decisions.joins.table_join import Change
+from onceflow.engine.execution.event import RecordEvent, present_ref
+from onceflow.engine.execution.savepoints import Savepoint
+from onceflow.engine.serde.key_identity import Variety, classes_of, is_nominal, key_json
+from onceflow.engine.serde.typed_json import note_before
+from onceflow.engine.stores.epoch_seal import SealedRows
+from onceflow.engine.stores.equal_key_lookup import Seek, StoreKeys, equal_keys, is_alike, seek_in
+from onceflow.engine.stores.expiry import ByClock, ExpiredRows, Expiry, StoredGrace
 from onceflow.environment import env
 from onceflow.errors import SerializationError
 from onceflow.kafka.records import Run

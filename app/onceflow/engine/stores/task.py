@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeAlias
 
-from onceflow.decisions.clocks import TaskClock
+from onceflow.decisions.event_time.watermarks import TaskClock
 from onceflow.ids import Partition, TaskId
 
 if TYPE_CHECKING:
@@ -26,7 +26,8 @@ class Task:
         clock: its event time as of the last epoch that ended.
         pending: the same as of the epoch that is being decided; None at other times.
         punctuated: the watermarks at which callbacks ran between the records of the open epoch.
-        noted: how far its tables are by the last notes about the past, see `commit.moments`.
+        noted: how far its tables are by the last notes about the past, see
+            `commit.replay_checkpointer`.
         read: ``pending`` by the records alone, at the end of a bounded run.
         has_due_left: whether the last epoch left windows that are due to the next one.
         has_marked_due: whether its committed markers say so. Downstream tables wait until a commit

@@ -11,12 +11,13 @@ import orjson
 from faust.exceptions import ValueDecodeError
 from faust.types import ModelT
 
-from onceflow.columns.jsontext import read_json
-from onceflow.columns.models import Origin, has_fields
-from onceflow.engine.records.codecs import value_decoder
-from onceflow.engine.records.declared import dumps_value
-from onceflow.engine.records.json_codec import is_json
-from onceflow.engine.records.json_notes import (
+from onceflow.columns.json_parsing import read_json
+from onceflow.columns.model_decoding import Origin, has_fields
+from onceflow.engine.serde.json_codec import is_json
+from onceflow.engine.serde.key_identity import canonical
+from onceflow.engine.serde.topic_codecs import value_decoder
+from onceflow.engine.serde.typed_codecs import dumps_value
+from onceflow.engine.serde.typed_json import (
     has_more_than_model,
     is_noted,
     note_behind,
@@ -24,8 +25,7 @@ from onceflow.engine.records.json_notes import (
     restored,
     write_value,
 )
-from onceflow.engine.records.key_identity import canonical
-from onceflow.engine.stores.declared_values import declared_values
+from onceflow.engine.stores.typed_values import declared_values
 
 if TYPE_CHECKING:
     from faust.tables.table import Table

@@ -15,28 +15,34 @@ from typing import TYPE_CHECKING, Any, cast
 from mode.utils.times import want_seconds
 
 from onceflow.columns.aggregate import WindowedFold
-from onceflow.columns.batch import RecordBatch
-from onceflow.columns.rows import BEHIND, GRACE_KEY, NUMBERS_KEY, SIZE_KEY, begins_with_time
-from onceflow.columns.sessions import ALARM, alarm_of
-from onceflow.columns.spec import (
+from onceflow.columns.aggregate_rows import (
+    BEHIND,
+    GRACE_KEY,
+    NUMBERS_KEY,
+    SIZE_KEY,
+    begins_with_time,
+)
+from onceflow.columns.aggregate_spec import (
     RECORD_TIMESTAMP,
     AggregateSpec,
     ChangedWindows,
     key_at_start,
     key_of_session,
 )
-from onceflow.decisions.sessions import SessionWindows
+from onceflow.columns.batch import RecordBatch
+from onceflow.columns.sessions import ALARM, alarm_of
+from onceflow.decisions.event_time.session_windows import SessionWindows
 from onceflow.engine.clients.context import context_of
-from onceflow.engine.records.caused_times import InheritedTime
-from onceflow.engine.records.effects import AGGREGATE_UPDATE, admit_effect
-from onceflow.engine.records.engine_loop import from_any_thread
-from onceflow.engine.records.event import current_record, kept
-from onceflow.engine.records.gate import gate_of
-from onceflow.engine.records.sender import sender_of
-from onceflow.engine.stores.lookups import Lookups
-from onceflow.engine.stores.seal import SealedRows, produce_results
+from onceflow.engine.execution.effect_admission import AGGREGATE_UPDATE, admit_effect
+from onceflow.engine.execution.engine_loop import from_any_thread
+from onceflow.engine.execution.event import current_record, kept
+from onceflow.engine.execution.gate import gate_of
+from onceflow.engine.execution.timestamp_propagation import InheritedTime
+from onceflow.engine.output.sender import sender_of
+from onceflow.engine.stores.epoch_seal import SealedRows, produce_results
+from onceflow.engine.stores.query_lookup import Lookups
 from onceflow.engine.stores.stored_table import check_joined, late_topic
-from onceflow.engine.tables.aggregate_parts import Emit, Output, SessionPart, WindowPart
+from onceflow.engine.tables.aggregate_partition import Emit, Output, SessionPart, WindowPart
 from onceflow.errors import (
     ColumnDecodeError,
     ConfigError,
@@ -50,7 +56,7 @@ from onceflow.state.restore import KeyLayout
 from onceflow.state.task_store import TaskStore
 
 if TYPE_CHECKING:
-    from onceflow.engine.event_time.task_clocks import TaskClocks
+    from onceflow.engine.event_time.task_watermarks import TaskClocks
     from onceflow.kafka.producer import TransactionalProducer
 
 

@@ -22,12 +22,12 @@ from faust.tables.globaltable import GlobalTable as FaustGlobalTable
 from faust.types import AppT
 
 from onceflow.engine.clients.context import Context
-from onceflow.engine.records.engine_loop import WrongThread, from_any_thread
-from onceflow.engine.records.key_identity import Variety
-from onceflow.engine.stores.replica import Replica, ReplicaSpec, replicas_of
+from onceflow.engine.execution.engine_loop import WrongThread, from_any_thread
+from onceflow.engine.serde.key_identity import Variety
+from onceflow.engine.stores.global_replica import Replica, ReplicaSpec, replicas_of
 from onceflow.engine.stores.table_partition import ABSENT, TablePartition, find_equal, mark_of
 from onceflow.engine.tables.table import Table
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.state.keys import BOUNDS_BYTES
 from onceflow.state.restore import KeyLayout

@@ -14,11 +14,12 @@ import orjson
 from faust.types import AppT
 from faust.windows import TumblingWindow
 
-from onceflow.decisions.joins import JoinInterval, JoinKind, Side
+from onceflow.decisions.joins.stream_join import JoinInterval, JoinKind, Side
 from onceflow.engine.clients.context import context_of
-from onceflow.engine.event_time.grace_table import set_aside
+from onceflow.engine.event_time.grace_window_table import set_aside
 from onceflow.engine.event_time.windowed_table import CLOSING, WindowedCodec
-from onceflow.engine.joins.join_partition import (
+from onceflow.engine.execution.event import RecordEvent
+from onceflow.engine.joins.join_buffer import (
     DueBlocks,
     JoinPartition,
     Role,
@@ -26,13 +27,12 @@ from onceflow.engine.joins.join_partition import (
     is_full,
     role_of,
 )
-from onceflow.engine.records.event import RecordEvent
-from onceflow.engine.stores.seal import SealedRows
+from onceflow.engine.stores.epoch_seal import SealedRows
 from onceflow.engine.tables.table import Table
 from onceflow.kafka.records import Run
 from onceflow.observe import catalogue
-from onceflow.schemas.schema_text import without_prefix
-from onceflow.state.joined_rows import Block, Waiting, pack_block, pack_pair, unpack_block
+from onceflow.schemas.registered_schema import without_prefix
+from onceflow.state.join_buffer_rows import Block, Waiting, pack_block, pack_pair, unpack_block
 
 if TYPE_CHECKING:
     from onceflow.engine.tables.timers import Timers

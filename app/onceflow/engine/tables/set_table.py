@@ -18,11 +18,17 @@ from faust.tables import sets as faust_sets
 from faust.types import AppT, TopicT
 
 from onceflow.engine.event_time.windowed_table import WindowSet, WindowWrapper
-from onceflow.engine.records.engine_loop import from_any_thread
-from onceflow.engine.records.json_codec import is_json
-from onceflow.engine.records.key_identity import Variety, variety_of
-from onceflow.engine.stores.seal import SealedRows
-from onceflow.engine.stores.spellings import Seek, equal_keys, equal_prefixes, is_alike, seek_in
+from onceflow.engine.execution.engine_loop import from_any_thread
+from onceflow.engine.serde.json_codec import is_json
+from onceflow.engine.serde.key_identity import Variety, variety_of
+from onceflow.engine.stores.epoch_seal import SealedRows
+from onceflow.engine.stores.equal_key_lookup import (
+    Seek,
+    equal_keys,
+    equal_prefixes,
+    is_alike,
+    seek_in,
+)
 from onceflow.engine.stores.stored_table import TableKind
 from onceflow.engine.stores.table_codec import PlainCodec
 from onceflow.engine.stores.table_partition import ABSENT, Cell, TablePartition

@@ -9,15 +9,15 @@ from faust.types import AppT
 from faust.types.windows import WindowT
 from faust.windows import HoppingWindow, TumblingWindow
 
-from onceflow.decisions.windows import HoppingWindows
-from onceflow.engine.event_time.grace_table import with_grace
+from onceflow.decisions.event_time.fixed_windows import HoppingWindows
+from onceflow.engine.event_time.grace_window_table import with_grace
 from onceflow.engine.event_time.session_table import with_sessions
 from onceflow.engine.event_time.sliding_table import with_sliding
 from onceflow.engine.event_time.windowed_table import WINDOWS, WindowWrapper, expiring
-from onceflow.engine.joins.foreign_join import JoinWish, join_tables
-from onceflow.engine.stores.follow import follow_topic, keep_latest
-from onceflow.engine.stores.lookups import Lookups
+from onceflow.engine.joins.foreign_key_join import JoinWish, join_tables
+from onceflow.engine.stores.query_lookup import Lookups
 from onceflow.engine.stores.stored_table import StoredTable, TableKind
+from onceflow.engine.stores.topic_materialization import follow_topic, keep_latest
 from onceflow.errors import ConfigError
 
 

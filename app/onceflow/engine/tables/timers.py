@@ -11,12 +11,12 @@ from typing import Any, NamedTuple, NoReturn, cast
 
 from faust.types import AppT
 
-from onceflow.decisions.spans import Span, timer_due_ms
+from onceflow.decisions.event_time.timer_index import Span, timer_due_ms
 from onceflow.engine.event_time.callbacks import CallbackArguments
-from onceflow.engine.event_time.timed_partition import TimedCodec, TimedPartition, kind_of
+from onceflow.engine.event_time.timer_partition import TimedCodec, TimedPartition, kind_of
 from onceflow.engine.event_time.windowed_table import seconds_of
-from onceflow.engine.records.engine_loop import from_any_thread
-from onceflow.engine.stores.by_clock import Clock
+from onceflow.engine.execution.engine_loop import from_any_thread
+from onceflow.engine.stores.expiry import Clock
 from onceflow.engine.stores.stored_table import given_ms
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError

@@ -1,8 +1,8 @@
 """Tables with a history: ``app.Table(..., history=86400).follow(changes)``.
 
-`decisions.versions` says in which rows the versions of a key lie, and `state.versioned_rows` how
-they are stored. Old rows are deleted by the clock of their task, like windows with grace, but
-without a callback.
+`decisions.event_time.versioned_values` says in which rows the versions of a key lie, and
+`state.versioned_rows` how they are stored. Old rows are deleted by the clock of their task, like
+windows with grace, but without a callback.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, cast
 from faust.types import AppT
 from mode.utils.times import want_seconds
 
-from onceflow.decisions.versions import (
+from onceflow.decisions.event_time.versioned_values import (
     GRAVE,
     NOTHING,
     Changes,
@@ -28,15 +28,15 @@ from onceflow.decisions.versions import (
 )
 from onceflow.engine.clients.context import context_of
 from onceflow.engine.event_time.due_rows import DueWindows
-from onceflow.engine.event_time.grace_table import GracePartition, has_several
+from onceflow.engine.event_time.grace_window_table import GracePartition, has_several
 from onceflow.engine.event_time.windowed_table import CLOSING, WindowedCodec, seconds_of
-from onceflow.engine.records.codecs import Codecs
-from onceflow.engine.records.engine_loop import WrongThread
-from onceflow.engine.records.event import current_record
-from onceflow.engine.stores.follow import follow_topic, key_of
+from onceflow.engine.execution.engine_loop import WrongThread
+from onceflow.engine.execution.event import current_record
+from onceflow.engine.serde.topic_codecs import Codecs
 from onceflow.engine.stores.stored_table import StoredTable, given_ms
 from onceflow.engine.stores.table_codec import PlainCodec
 from onceflow.engine.stores.table_partition import ABSENT, Cell
+from onceflow.engine.stores.topic_materialization import follow_topic, key_of
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError, HistoryGone
 from onceflow.observe import catalogue
@@ -152,7 +152,9 @@ class VersionedPartition(GracePartition):
         self._put(HEADS_FROM + text, cast("Head", head), self.codec.key_mark((key,)))
 
     def version_at(self, key: Any, at_ms: int) -> Version | None:
-        """Return the version at a time as the epoch sees it; as `decisions.versions.version_at`."""
+        """Return the version at a time as the epoch sees it; as
+        `decisions.event_time.versioned_values.version_at`.
+        """
         text = self.text_of(key)
         head = self._content(HEADS_FROM + text)
         if head is None:

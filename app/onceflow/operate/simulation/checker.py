@@ -17,7 +17,7 @@ import msgspec
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError
-from onceflow.operate.line_records import lines_of
+from onceflow.operate.records.line_parser import lines_of
 from onceflow.operate.simulation.diagnosis import Diagnosis, Difference, Explanation, differences
 from onceflow.operate.simulation.launcher import Launcher, input_error
 from onceflow.operate.simulation.protocol import (

@@ -23,7 +23,7 @@ from onceflow.simulation.runner import Crash, run_in_subprocesses
 
 PRELOAD_VARIABLE: Final = "SIMULATION_PRELOADED_MODULES"
 
-_TARGET: Final = "onceflow.operate.simulation.tasks:perform"
+_TARGET: Final = "onceflow.operate.simulation.sandbox_main:perform"
 _FRAME: Final = re.compile(r'File "([^"<]+)", line (\d+)')
 
 

@@ -7,17 +7,17 @@ from collections.abc import Container, Iterable, Iterator
 from types import CodeType
 from typing import Any, Final
 
-from onceflow.columns.jsontext import plain_json
-from onceflow.engine.records.dead_letters import ERROR, STACK, TOPIC
+from onceflow.columns.json_parsing import plain_json
+from onceflow.engine.failures.dead_letters import ERROR, STACK, TOPIC
 from onceflow.engine.runtime.runtime import Runtime
-from onceflow.engine.runtime.topology import TopicRole, Topology, topology_of
+from onceflow.engine.runtime.topology_description import TopicRole, Topology, topology_of
 from onceflow.engine.tables.global_table import GlobalReads
-from onceflow.engine.tables.shapes import plain, shape_of
+from onceflow.engine.tables.row_layouts import plain, shape_of
 from onceflow.ids import LEADER_SUFFIX
 from onceflow.observe.logs import without_libraries
-from onceflow.operate.dead_letters import split_headers
+from onceflow.operate.dlq.dead_letters import split_headers
 from onceflow.operate.simulation.protocol import Result
-from onceflow.operate.stored_rows import Changes, StateSource, rows_of
+from onceflow.operate.state.table_reader import Changes, StateSource, rows_of
 from onceflow.simulation.kafka import Cluster, StoredRecord
 from onceflow.simulation.sinks import Database
 

@@ -14,18 +14,18 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, cast
 
-from onceflow.decisions.crash_points import CrashPoint
-from onceflow.decisions.ending import RunUntil
+from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.event_time.bounded_run import RunUntil
 from onceflow.engine.runtime.runtime import Runtime, runtime_of
-from onceflow.engine.runtime.topology import topology_of
+from onceflow.engine.runtime.topology_description import topology_of
 from onceflow.errors import OnceflowError
 from onceflow.observe.logs import without_libraries
-from onceflow.operate.simulation.calls import CallLog
+from onceflow.operate.simulation.app_loader import ProcessModules, Program, allow_duplicate_metrics
+from onceflow.operate.simulation.call_sites import Origins
 from onceflow.operate.simulation.http_stub import HttpStub
-from onceflow.operate.simulation.origins import Origins
-from onceflow.operate.simulation.probes import Probes
-from onceflow.operate.simulation.program import ProcessModules, Program, allow_duplicate_metrics
+from onceflow.operate.simulation.nondeterminism_probes import Probes
 from onceflow.operate.simulation.protocol import Cause, InputRecord, Origin, Outcome, Run, Schedule
+from onceflow.operate.simulation.repeated_calls import CallLog
 from onceflow.operate.simulation.results import ResultLog, is_order_independent
 from onceflow.operate.simulation.variables import ChangeTracer, Variable, agent_frames, variables_of
 from onceflow.simulation.faults import Fault, FaultKind, inject

@@ -18,7 +18,7 @@ from random import Random
 from types import CellType, FrameType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final, NamedTuple, cast
 
-from onceflow.operate.simulation.origins import Origins, UserCode, line_of
+from onceflow.operate.simulation.call_sites import Origins, UserCode, line_of
 from onceflow.operate.simulation.protocol import Origin
 
 _MISSING: Final = object()

@@ -8,9 +8,9 @@ from contextlib import closing
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from onceflow.decisions.succession import SILENT
-from onceflow.decisions.upgrade import StandbyPlan
-from onceflow.engine.clients.upgrade_notes import copy_position_in
+from onceflow.decisions.upgrade.cutover import SILENT
+from onceflow.decisions.upgrade.manifest import StandbyPlan
+from onceflow.engine.clients.upgrade_metadata import copy_position_in
 from onceflow.environment import env
 from onceflow.ids import Partition, is_same_topic
 from onceflow.limits import OFFSETS_S_MAX, RESTORE_POLL_S

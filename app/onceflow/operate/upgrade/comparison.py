@@ -9,11 +9,11 @@ from itertools import chain
 from operator import eq
 from typing import Any, Final, NamedTuple
 
-from onceflow.columns.jsontext import plain_json
-from onceflow.decisions.joins import JoinInterval
-from onceflow.decisions.upgrade import TablePlan
+from onceflow.columns.json_parsing import plain_json
+from onceflow.decisions.joins.stream_join import JoinInterval
+from onceflow.decisions.upgrade.manifest import TablePlan
 from onceflow.engine.stores.value_codec import comparable
-from onceflow.engine.tables.shapes import (
+from onceflow.engine.tables.row_layouts import (
     AggregateShape,
     SessionsShape,
     Shape,
@@ -25,10 +25,16 @@ from onceflow.engine.tables.shapes import (
 )
 from onceflow.errors import DeserializationError, TaskCorrupted
 from onceflow.kafka.records import Run
-from onceflow.operate.stored_rows import fold
-from onceflow.operate.table_entries import EntryKey, entries_of, is_due, is_internal, shown_value
+from onceflow.operate.state.table_entries import (
+    EntryKey,
+    entries_of,
+    is_due,
+    is_internal,
+    shown_value,
+)
+from onceflow.operate.state.table_reader import fold
+from onceflow.safe_text import moment
 from onceflow.state.restore import KeyLayout
-from onceflow.texts import moment
 
 _ROW_BYTES_MAX: Final = 128
 """The length from which only the beginning and a digest of a value are held in memory."""

@@ -1,7 +1,7 @@
 """Makes the standby the active version, at exact input offsets.
 
-`decisions.succession` describes the steps. Each one is a transaction that changes the roles of both
-versions. Only one command can take steps, because each takes over the active version's
+`decisions.upgrade.cutover` describes the steps. Each one is a transaction that changes the roles of
+both versions. Only one command can take steps, because each takes over the active version's
 transactional id. A command that finds an interrupted cutover cancels it and begins again, so the
 output resumes immediately and no check is skipped.
 """
@@ -15,17 +15,17 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from onceflow.decisions.succession import Closed, Role, Stage
-from onceflow.decisions.upgrade import CopyPosition, Deactivation, StandbyPlan
-from onceflow.engine.clients.provenance import inherited_corrections
-from onceflow.engine.clients.roles import give_roles, take_roles
-from onceflow.engine.clients.succession import closed_in
-from onceflow.engine.clients.upgrade_notes import (
+from onceflow.decisions.upgrade.cutover import Closed, Role, Stage
+from onceflow.decisions.upgrade.manifest import CopyPosition, Deactivation, StandbyPlan
+from onceflow.engine.clients.state_provenance import inherited_corrections
+from onceflow.engine.clients.upgrade_metadata import (
     Note,
     copy_note,
     deactivation_in,
     deactivation_note,
 )
+from onceflow.engine.clients.upgrade_role import closed_in
+from onceflow.engine.clients.upgrade_role_writer import give_roles, take_roles
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, OutcomeUnknown, TransactionAborted, Unreachable
 from onceflow.ids import Partition

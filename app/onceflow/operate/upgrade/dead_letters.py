@@ -10,29 +10,29 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
-from onceflow.decisions.succession import SILENT
-from onceflow.decisions.upgrade import StandbyPlan
-from onceflow.engine.clients.lineage import (
+from onceflow.decisions.upgrade.cutover import SILENT
+from onceflow.decisions.upgrade.manifest import StandbyPlan
+from onceflow.engine.clients.offset_backup import record_of
+from onceflow.engine.clients.state_provenance import correction_keys, first_offset_keys
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
+from onceflow.engine.clients.upgrade_lineage import (
     Failure,
     ObsoleteLetters,
     failures_in,
     obsolete_notes,
     standby_reset_note,
 )
-from onceflow.engine.clients.positions import record_of
-from onceflow.engine.clients.provenance import correction_keys, first_offset_keys
-from onceflow.engine.clients.succession import role_in
-from onceflow.engine.clients.topics import REPARTITION_SUFFIX
-from onceflow.engine.clients.upgrade_notes import Notes, manifest_in, plan_in, standby_keys
-from onceflow.engine.runtime.left_out import DeadLetterReader
-from onceflow.engine.runtime.topology import is_within
+from onceflow.engine.clients.upgrade_metadata import Notes, manifest_in, plan_in, standby_keys
+from onceflow.engine.clients.upgrade_role import role_in
+from onceflow.engine.runtime.topology_description import is_within
+from onceflow.engine.runtime.upgrade_dead_letters import DeadLetterReader
 from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.kafka.offsets import Stability
 from onceflow.limits import OFFSETS_S_MAX
-from onceflow.operate.dead_letters import LetterId, Replayed, letter_box_of
-from onceflow.operate.lineage import Family, copy_obstacles, family_of
-from onceflow.operate.reset import PresentState, ResetPlan, Tables
+from onceflow.operate.dlq.dead_letters import LetterId, Replayed, letter_box_of
+from onceflow.operate.reset.planning import PresentState, ResetPlan, Tables
+from onceflow.operate.upgrade_lineage import Family, copy_obstacles, family_of
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import Runtime

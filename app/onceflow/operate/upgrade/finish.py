@@ -16,10 +16,17 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions.succession import SILENT, Role, Stage
-from onceflow.engine.clients.clients import transactional_ids
+from onceflow.decisions.upgrade.cutover import SILENT, Role, Stage
 from onceflow.engine.clients.context import dead_letter_topic, moments_topic, positions_topic
-from onceflow.engine.clients.lineage import (
+from onceflow.engine.clients.kafka_clients import transactional_ids
+from onceflow.engine.clients.offset_backup import Directory, known_topics, record_of
+from onceflow.engine.clients.topic_creation import (
+    PAIRS_SUFFIX,
+    REPARTITION_SUFFIX,
+    ROWS_SUFFIX,
+    outbox_topic,
+)
+from onceflow.engine.clients.upgrade_lineage import (
     ObsoleteLetters,
     bequest_in,
     failure_notes,
@@ -28,31 +35,24 @@ from onceflow.engine.clients.lineage import (
     retired_in,
     retired_note,
 )
-from onceflow.engine.clients.positions import Directory, known_topics, record_of
-from onceflow.engine.clients.roles import take_roles
-from onceflow.engine.clients.succession import begun_in, reports_in, role_note
-from onceflow.engine.clients.topics import (
-    PAIRS_SUFFIX,
-    REPARTITION_SUFFIX,
-    ROWS_SUFFIX,
-    outbox_topic,
-)
-from onceflow.engine.clients.upgrade_notes import Note, Notes, manifest_in
-from onceflow.engine.runtime.retired import base_name
-from onceflow.engine.runtime.topology import topology_of
+from onceflow.engine.clients.upgrade_metadata import Note, Notes, manifest_in
+from onceflow.engine.clients.upgrade_role import begun_in, reports_in, role_note
+from onceflow.engine.clients.upgrade_role_writer import take_roles
+from onceflow.engine.runtime.topology_description import topology_of
+from onceflow.engine.runtime.upgrade_retirement import base_name
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import LEADER_SUFFIX, POSITIONS_SUFFIX, Partition
 from onceflow.kafka.admin import delete_group
 from onceflow.kafka.offsets import Stability
 from onceflow.kafka.producer import Outgoing, fence
 from onceflow.limits import FENCE_S_MAX, OFFSETS_S_MAX
-from onceflow.operate.dead_letters import Routing, letter_box_of, notes_topic
-from onceflow.operate.lineage import Family, family_of
+from onceflow.operate.dlq.dead_letters import Routing, letter_box_of, notes_topic
 from onceflow.operate.progress import counted
-from onceflow.operate.reset import PresentState, owners_to_fence
+from onceflow.operate.reset.planning import PresentState, owners_to_fence
 from onceflow.operate.upgrade.dead_letters import failures_of
 from onceflow.operate.upgrade.sink_bookkeeping import check_sinks, delete_bookkeeping, sinks_of
 from onceflow.operate.upgrade.versions import read_notes
+from onceflow.operate.upgrade_lineage import Family, family_of
 from onceflow.sinks.outbox import OutboxSink
 
 if TYPE_CHECKING:

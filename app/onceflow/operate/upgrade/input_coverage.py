@@ -13,17 +13,17 @@ from contextlib import closing
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions.succession import Closed
-from onceflow.decisions.upgrade import TablePlan, is_listed
-from onceflow.engine.clients.provenance import first_offset_in
+from onceflow.decisions.upgrade.cutover import Closed
+from onceflow.decisions.upgrade.manifest import TablePlan, is_listed
+from onceflow.engine.clients.state_provenance import first_offset_in
 from onceflow.ids import Partition
-from onceflow.kafka.changelog import read_to_end
+from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.limits import ADMIN_S_MAX
 from onceflow.operate.upgrade.comparison import Comparison, interval_of, trait_ms
 from onceflow.operate.upgrade.versions import Version
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.clients import Clients
+    from onceflow.engine.clients.kafka_clients import Clients
 
 _NAMED_MAX: Final = 3
 """How many partitions a message names."""

@@ -19,15 +19,15 @@ from heapq import nsmallest
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from onceflow.decisions.marker import parse
-from onceflow.decisions.succession import Closed, Stage
-from onceflow.decisions.upgrade import StandbyPlan, TablePlan
-from onceflow.engine.clients.provenance import Correction, corrections_in
-from onceflow.engine.clients.succession import closed_in
-from onceflow.engine.tables.shapes import shape_of
+from onceflow.decisions.commit.marker import parse
+from onceflow.decisions.upgrade.cutover import Closed, Stage
+from onceflow.decisions.upgrade.manifest import StandbyPlan, TablePlan
+from onceflow.engine.clients.state_provenance import Correction, corrections_in
+from onceflow.engine.clients.upgrade_role import closed_in
+from onceflow.engine.tables.row_layouts import shape_of
 from onceflow.environment import env
 from onceflow.ids import Partition
-from onceflow.kafka.changelog import LOG_START, ChangelogReader, LogSilent, poll_on
+from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader, LogSilent, poll_on
 from onceflow.kafka.offsets import Pending
 from onceflow.kafka.records import Run
 from onceflow.operate.upgrade.backlog import Backlog, BacklogReader, Work

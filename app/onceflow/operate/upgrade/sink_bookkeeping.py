@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from onceflow.engine.clients.topics import outbox_topic
+from onceflow.engine.clients.topic_creation import outbox_topic
 from onceflow.engine.delivery.participants import sinks_by_name
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import Partition, is_same_topic

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple
 
-from onceflow.decisions.succession import Closed, counted_twice_ms
-from onceflow.decisions.upgrade import StandbyPlan, Treatment
+from onceflow.decisions.upgrade.cutover import Closed, counted_twice_ms
+from onceflow.decisions.upgrade.manifest import StandbyPlan, Treatment
 from onceflow.engine.clients.context import dead_letter_topic
-from onceflow.engine.clients.positions import paused_in
-from onceflow.engine.clients.succession import closed_in, names_of
-from onceflow.engine.event_time.lags import has_sessions
+from onceflow.engine.clients.offset_backup import paused_in
+from onceflow.engine.clients.upgrade_role import closed_in, names_of
+from onceflow.engine.event_time.close_delay import has_sessions
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 from onceflow.operate.upgrade.backlog import (

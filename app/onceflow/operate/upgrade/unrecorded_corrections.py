@@ -15,19 +15,19 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import orjson
 
-from onceflow.decisions.marker import Handover, parse
-from onceflow.decisions.upgrade import Manifest
+from onceflow.decisions.commit.marker import Handover, parse
+from onceflow.decisions.upgrade.manifest import Manifest
 from onceflow.engine.clients.context import positions_topic
-from onceflow.engine.clients.positions import record_of
-from onceflow.engine.clients.provenance import Correction
-from onceflow.engine.clients.upgrade_notes import manifest_note
+from onceflow.engine.clients.offset_backup import record_of
+from onceflow.engine.clients.state_provenance import Correction
+from onceflow.engine.clients.upgrade_metadata import manifest_note
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
-from onceflow.kafka.changelog import LOG_START, poll_on
+from onceflow.kafka.changelog_reader import LOG_START, poll_on
 from onceflow.kafka.records import Run
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.clients import Clients
+    from onceflow.engine.clients.kafka_clients import Clients
 
 _SKEW_MS: Final = 250
 """The tolerated difference between the clocks of workers and brokers. A command takes longer."""

@@ -11,23 +11,23 @@ from contextlib import closing
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from onceflow.decisions.marker import Handover, KeptPosition, parse
-from onceflow.decisions.succession import SILENT, Role, Stage
-from onceflow.decisions.upgrade import Manifest, StandbyPlan
+from onceflow.decisions.commit.marker import Handover, KeptPosition, parse
+from onceflow.decisions.upgrade.cutover import SILENT, Role, Stage
+from onceflow.decisions.upgrade.manifest import Manifest, StandbyPlan
 from onceflow.engine.clients.context import positions_topic
-from onceflow.engine.clients.positions import fold_positions, known_topics
-from onceflow.engine.clients.succession import Begun, Report, begun_in, reports_in, role_in
-from onceflow.engine.clients.upgrade_notes import Notes, manifest_in, plan_in
-from onceflow.engine.runtime.retired import check_not_retired
+from onceflow.engine.clients.offset_backup import fold_positions, known_topics
+from onceflow.engine.clients.upgrade_metadata import Notes, manifest_in, plan_in
+from onceflow.engine.clients.upgrade_role import Begun, Report, begun_in, reports_in, role_in
+from onceflow.engine.runtime.upgrade_retirement import check_not_retired
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX, Partition
-from onceflow.kafka.changelog import LOG_START, ChangelogReader
+from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
 from onceflow.kafka.offsets import Committed, Pending, Stability
 from onceflow.limits import OFFSETS_S_MAX, RESTORE_POLL_RECORDS, RESTORE_POLL_S, SWITCH_S_MAX
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.clients import Clients
+    from onceflow.engine.clients.kafka_clients import Clients
     from onceflow.engine.runtime.runtime import Runtime
 
 _START_POLL_S: Final = 0.5

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, ConsumerGroupState, KafkaError, Uuid
 
 from onceflow.ids import Partition
-from onceflow.kafka.queries import OFFSETS
+from onceflow.kafka.blocking_requests import OFFSETS
 from onceflow.simulation.kafka.group import Group, GroupMetadata
 from onceflow.simulation.kafka.log import Batch, Log, ProducerEpoch, StoredRecord, Topic
 from onceflow.simulation.kafka.network import BrokerError, Network

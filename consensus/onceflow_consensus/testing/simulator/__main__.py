@@ -15,7 +15,7 @@ from onceflow_consensus.testing.simulator.engines import ENGINES
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
 from onceflow_consensus.testing.simulator.mutations import put_in
 from onceflow_consensus.testing.simulator.plan import Plan, draw_plan
-from onceflow_consensus.testing.simulator.running import (
+from onceflow_consensus.testing.simulator.runner import (
     Sweep,
     command,
     numbers_of,

@@ -23,7 +23,8 @@ from onceflow_consensus.raft.options import RaftOptions
 from onceflow_consensus.raft.state import RaftState, Role
 from onceflow_consensus.replica import Engine, PeerMessage, Replica, start_replica
 from onceflow_consensus.testing.simulator.disks import SimulatedDisk
-from onceflow_consensus.testing.simulator.ledger import (
+from onceflow_consensus.testing.simulator.plan import Setup
+from onceflow_consensus.testing.simulator.safety_checker import (
     Ledger,
     Property,
     Violation,
@@ -32,9 +33,8 @@ from onceflow_consensus.testing.simulator.ledger import (
     check_own_vote,
     check_votes,
 )
-from onceflow_consensus.testing.simulator.plan import Setup
+from onceflow_consensus.tracing.factory import start_traced_replica
 from onceflow_consensus.tracing.lines import Trace
-from onceflow_consensus.tracing.starting import start_traced_replica
 
 _MAX_INFLIGHT_BYTES = 10**7
 

@@ -13,11 +13,11 @@ from onceflow_consensus.errors import StorageCorrupt
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.testing.simulator import requests
 from onceflow_consensus.testing.simulator.disks import PlainDisk
-from onceflow_consensus.testing.simulator.ledger import Property, Violation
+from onceflow_consensus.testing.simulator.environment import TICK_MS, Network
 from onceflow_consensus.testing.simulator.plan import Action, ActionKind
 from onceflow_consensus.testing.simulator.process import CrashPoint, Life, Process
 from onceflow_consensus.testing.simulator.replica import Replica, send_snapshot
-from onceflow_consensus.testing.simulator.surroundings import TICK_MS, Network
+from onceflow_consensus.testing.simulator.safety_checker import Property, Violation
 from onceflow_consensus.testing.simulator.world import World
 
 _PASSES_MS = (1, 2, 3, 4, 6, 9)

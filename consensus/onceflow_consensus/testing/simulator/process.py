@@ -17,8 +17,8 @@ from onceflow_consensus.raft.ready import Report
 from onceflow_consensus.replica import PeerMessage
 from onceflow_consensus.storage.durable_log import WriteRequest
 from onceflow_consensus.testing.simulator.disks import SimulatedDisk
-from onceflow_consensus.testing.simulator.ledger import Machine, Property, Violation
-from onceflow_consensus.testing.simulator.surroundings import TICK_MS, Surroundings
+from onceflow_consensus.testing.simulator.environment import TICK_MS, Surroundings
+from onceflow_consensus.testing.simulator.safety_checker import Machine, Property, Violation
 
 _MAX_DOWN_MS = 60
 _FOUND_AFTER_MS = (0, 1, 2, 4, 8)

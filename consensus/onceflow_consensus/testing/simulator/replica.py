@@ -31,8 +31,8 @@ from onceflow_consensus.raft.ready import Report
 from onceflow_consensus.raft.state import RaftState
 from onceflow_consensus.replica import PeerMessage, ReplicaReady
 from onceflow_consensus.storage.durable_log import WriteRequest
-from onceflow_consensus.testing.simulator.ledger import Property, Violation
 from onceflow_consensus.testing.simulator.process import CrashedError, CrashPoint, Life, Process
+from onceflow_consensus.testing.simulator.safety_checker import Property, Violation
 
 _NO_LIMIT = 2**62
 

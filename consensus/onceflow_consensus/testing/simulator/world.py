@@ -19,11 +19,11 @@ from onceflow_consensus.raft.ready import Report
 from onceflow_consensus.replica import PeerMessage
 from onceflow_consensus.testing.simulator.disks import SimulatedDisk, new_disk
 from onceflow_consensus.testing.simulator.engines import EngineRules
-from onceflow_consensus.testing.simulator.ledger import Ledger
+from onceflow_consensus.testing.simulator.environment import Network, Surroundings
 from onceflow_consensus.testing.simulator.plan import Plan
 from onceflow_consensus.testing.simulator.process import Life
 from onceflow_consensus.testing.simulator.replica import Replica
-from onceflow_consensus.testing.simulator.surroundings import Network, Surroundings
+from onceflow_consensus.testing.simulator.safety_checker import Ledger
 from onceflow_consensus.tracing.lines import Trace
 
 _MS = 1000

@@ -9,7 +9,7 @@ from simulation.workers.mutations.source import Edit, Mutation
 PUNCTUATION = "engine.event_time.punctuation"
 
 _RETRIES_COUNT_AS_CRASHES = Edit(
-    "decisions.failures",
+    "decisions.error_policy",
     "may_kill = _ANY_AGENT in suspect.attempts and",
     "may_kill = suspect.records == 1 and",
 )
@@ -28,7 +28,7 @@ _CARRIED_RECORDS = (
         *CARRY_OVER,
         carry_over.CANCELLED_AGENT_RUNS,
         Edit(
-            "engine.records.sender",
+            "engine.output.sender",
             "            admit_effect(self.gate, None, SEND, topic)\n",
             "            if self.gate.is_committing:\n                return False\n",
         ),
@@ -63,7 +63,7 @@ _FAILING_RECORDS = (
         'After on_error="stop", the corrected agent never gets the record.',
         _RETRIES_COUNT_AS_CRASHES,
         Edit(
-            "decisions.commit_epoch",
+            "decisions.commit.state_machine",
             "self._stop_for_record(self._stop_message)",
             "self._fail(self._stop_message, exit_code=1)",
         ),
@@ -88,7 +88,7 @@ _FAILING_RECORDS = (
         "With concurrency above 1, an epoch ends before a record that awaits its retry, but has "
         "the effects of later records.",
         Edit(
-            "engine.records.ending_here",
+            "engine.failures.skip_without_abort",
             "and not is_overtaken(record.channel.cursor, partition, record.offset)",
             "",
         ),
@@ -97,7 +97,7 @@ _FAILING_RECORDS = (
         "overtaken-batch-given-back",
         "With concurrency above 1, an epoch ends before the rest of a failed batch, but has the "
         "effects of later records.",
-        Edit("engine.records.ending_here", "is_alone and is_last and", "is_alone and"),
+        Edit("engine.failures.skip_without_abort", "is_alone and is_last and", "is_alone and"),
     ),
     Mutation(
         "dead-letter-ahead-of-take",
@@ -141,17 +141,17 @@ _EVENT_TIME = (
     Mutation(
         "chained-windows-late",
         "A downstream window closes while the upstream table still has results for it.",
-        Edit("decisions.followed", "if look.has_due_left:", "if False:"),
+        Edit("decisions.event_time.watermark_propagation", "if look.has_due_left:", "if False:"),
     ),
     Mutation(
         "chained-windows-late-at-end",
         "A bounded run closes a downstream window together with the last upstream windows.",
-        Edit("engine.runtime.ending", "if not chained.exist or not awaited:", "if True:"),
+        Edit("engine.runtime.bounded_run", "if not chained.exist or not awaited:", "if True:"),
     ),
     Mutation(
         "empty-expiring-table",
         "After an abort has emptied a table with expires=, the worker commits endlessly.",
-        Edit("engine.event_time.closing", "part.expiry.backlog = False", "pass"),
+        Edit("engine.event_time.window_closing", "part.expiry.backlog = False", "pass"),
     ),
 )
 
@@ -160,8 +160,8 @@ _STRONG_READ = Mutation(
     "A strong read commits offset metadata that is not a commit marker, on which workers exit.",
     Edit("kafka.offsets", "None, marker.encode()", "None, token_hex(8)"),
     Edit("kafka.offsets", " if p.topic != group + POSITIONS_SUFFIX", ""),
-    Edit("engine.runtime.witnesses", "if self._is_internal_allowed:", "if False:"),
-    Edit("engine.runtime.witnesses", "if witness is not None and", "if False and"),
+    Edit("engine.runtime.query_proof_partition", "if self._is_internal_allowed:", "if False:"),
+    Edit("engine.runtime.query_proof_partition", "if witness is not None and", "if False and"),
 )
 
 MUTATIONS = (*_CARRIED_RECORDS, *_FAILING_RECORDS, *_EVENT_TIME, _STRONG_READ)

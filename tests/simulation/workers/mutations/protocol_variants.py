@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from simulation.workers.mutations.source import Edit, Mutation
 
-EPOCHS = "decisions.commit_epoch"
-BRANCHES = "decisions.branches"
-OWN_BRANCH = "decisions.epoch_branches"
+EPOCHS = "decisions.commit.state_machine"
+BRANCHES = "decisions.commit.branch_recovery"
+OWN_BRANCH = "decisions.commit.branch_state"
 DRIVER = "engine.commit.epoch_driver"
 JOBS = "engine.commit.transaction_jobs"
 TWO_PHASE = "engine.delivery.two_phase"
@@ -26,7 +26,9 @@ _TRANSACTIONS = (
         "fresh-group-metadata",
         "A transaction carries the consumer's current group metadata, not that of its assignment.",
         Edit(
-            "kafka.poll", "self._turn(consumer)", "self.consumer = consumer; self._turn(consumer)"
+            "kafka.poll_thread",
+            "self._turn(consumer)",
+            "self.consumer = consumer; self._turn(consumer)",
         ),
         Edit(
             JOBS,
@@ -82,7 +84,7 @@ _TRANSACTIONS = (
     Mutation(
         "commit-with-records-in-flight",
         "A commit includes the offsets of records that are not finished.",
-        Edit("engine.records.gate", "if cursor.in_progress:", "if False:"),
+        Edit("engine.execution.gate", "if cursor.in_progress:", "if False:"),
         Edit(DRIVER, "any(cursor.in_progress for cursor in gate.cursors)", "False"),
     ),
     Mutation(
@@ -109,7 +111,7 @@ _TRANSACTIONS = (
         "aborted-attempt-writes",
         "A task of an aborted attempt has its effects in the next one.",
         Edit(
-            "engine.records.effects",
+            "engine.execution.effect_admission",
             "not (record.live and record.batch.stamp is gate.stamp)",
             "not record.live",
         ),
@@ -148,8 +150,8 @@ _SINKS = (
     Mutation(
         "marker-without-sink-epoch",
         "Commit markers do not name the last epoch with sink rows.",
-        Edit("decisions.epoch_positions", "pending.with_participants,", "NO_COMMIT_EPOCH,"),
-        Edit("decisions.epoch_positions", "pending.participants,", "(),"),
+        Edit("decisions.commit.offset_tracking", "pending.with_participants,", "NO_COMMIT_EPOCH,"),
+        Edit("decisions.commit.offset_tracking", "pending.participants,", "(),"),
     ),
     Mutation(
         "any-epoch-as-sink-epoch",
@@ -161,7 +163,7 @@ _SINKS = (
         "claim-before-resolving",
         "A new owner claims its partitions without resolving prepared transactions.",
         Edit(
-            "decisions.takeover",
+            "decisions.commit.takeover",
             "    found = yield from resolve_branches(",
             "    return {}\n    found = yield from resolve_branches(",
         ),

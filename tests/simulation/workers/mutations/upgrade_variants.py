@@ -16,8 +16,8 @@ MUTATIONS = (
     Mutation(
         "skipped-offsets-stay",
         "A standby does not adopt the offsets of skipped input, and a cutover does not require it.",
-        Edit("engine.commit.standby", "offsets.update(self._skips(offsets))", "pass"),
-        Edit("engine.commit.standby", " or self._skips(committed)", ""),
+        Edit("engine.commit.upgrade_listener", "offsets.update(self._skips(offsets))", "pass"),
+        Edit("engine.commit.upgrade_listener", " or self._skips(committed)", ""),
         Edit(
             BACKLOG,
             "        else:\n            work =",
@@ -28,13 +28,13 @@ MUTATIONS = (
     Mutation(
         "ready-reads-on",
         "A worker that has not seen the cutover processes what an active one has repartitioned.",
-        Edit("engine.clients.succession", "return self.ready_limits.get(partition, 0)", "pass"),
+        Edit("engine.clients.upgrade_role", "return self.ready_limits.get(partition, 0)", "pass"),
         scenario="worker_learns_of_cutover_late",
     ),
     Mutation(
         "copy-misses-tombstones",
         "A copy resumes although compaction has removed tombstones since its position.",
-        Edit("engine.tables.table_copies", "return is_old and ", "return False and "),
+        Edit("engine.tasks.upgrade_table_copies", "return is_old and ", "return False and "),
         scenario="rollback_after_tombstones_expired",
     ),
 )

@@ -73,11 +73,11 @@ def test_settings_of_an_application_say_what_came_from_its_arguments(monkeypatch
     monkeypatch.setenv("SHOP_APP", "shop")
     monkeypatch.setenv("SHOP_BROKER", "onceflow://localhost:9?commit_interval_ms=50")
     monkeypatch.setenv("SHOP_DATA", str(tmp_path))
-    sys.modules.pop("harness.shopapp", None)
-    importlib.import_module("harness.shopapp")
+    sys.modules.pop("harness.driver.shop_app", None)
+    importlib.import_module("harness.driver.shop_app")
     with pytest.raises(SystemExit) as left:
-        main(["config", "harness.shopapp:app", "--explain", "-o", "json"])
-    sys.modules.pop("harness.shopapp", None)
+        main(["config", "harness.driver.shop_app:app", "--explain", "-o", "json"])
+    sys.modules.pop("harness.driver.shop_app", None)
     rows = {each["name"]: each for each in json.loads(capsys.readouterr().out)}
     assert left.value.code == 0
     assert rows["commit_interval_ms"]["value"] == "50"

@@ -12,7 +12,7 @@ from onceflow.cli import option_groups, printing
 from onceflow.cli.dlq import read_place as read_letter
 from onceflow.cli.option_groups import read_moment_ms
 from onceflow.cli.printing import print_table, shown_moment
-from onceflow.cli.records_shown import (
+from onceflow.cli.record_output import (
     document_of_replay,
     print_letters,
     print_replay,
@@ -25,7 +25,7 @@ from onceflow.cli.reset import document_of, print_plan, read_place, said_of_agai
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.operate.dead_letters import (
+from onceflow.operate.dlq.dead_letters import (
     Fate,
     Late,
     LateFor,
@@ -35,9 +35,9 @@ from onceflow.operate.dead_letters import (
     Origin,
     Replayed,
 )
-from onceflow.operate.dead_letters_replay import Planned, Readiness
+from onceflow.operate.dlq.redrive import Planned, Readiness
 from onceflow.operate.progress import progress
-from onceflow.operate.reset import Again, Changelog, Move, ResetPlan, Tables
+from onceflow.operate.reset.planning import Again, Changelog, Move, ResetPlan, Tables
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from onceflow.cli.txn_doing import (
+from onceflow.cli.txn_actions import (
     print_document,
     print_transactions,
     read_id,
@@ -15,7 +15,7 @@ from onceflow.cli.txn_doing import (
     unrecorded,
     whole,
 )
-from onceflow.coordinator.vocabulary import (
+from onceflow.coordinator.messages import (
     Decision,
     Finding,
     HeuristicNote,

@@ -12,7 +12,7 @@ import pytest
 import typer
 from typer.core import TyperGroup
 
-from harness.command_line import commands, refusal
+from harness.commands.command_line import commands, refusal
 from onceflow import cli, errors
 from onceflow.settings import Settings
 

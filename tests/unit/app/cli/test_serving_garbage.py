@@ -6,7 +6,7 @@ import gc
 
 from onceflow.cli import meta_serve
 from onceflow.cli.meta_options import HTTP_OFF
-from onceflow.http.protection import Protection
+from onceflow.http.access_control import Protection
 from onceflow.limits import STARTING_OBJECTS_MAX
 
 

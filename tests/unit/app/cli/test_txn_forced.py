@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from onceflow.cli import txn_doing
-from onceflow.cli.txn_doing import Resolving
-from onceflow.coordinator.vocabulary import ChangeResult, Heuristic, Transactions, Workers
-from onceflow.decisions.marker import Marker
+from onceflow.cli import txn_actions
+from onceflow.cli.txn_actions import Resolving
+from onceflow.coordinator.messages import ChangeResult, Heuristic, Transactions, Workers
+from onceflow.decisions.commit.marker import Marker
 from onceflow.errors import OnceflowError
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
 from onceflow.operate.resolve_transaction import Evidence, Fencing, TxnVerdict
@@ -68,9 +68,9 @@ async def forced(monkeypatch, outcome):
         done.extend(sorted(evidence.prepared_in))
         return dict.fromkeys(done, "rolled_back")
 
-    monkeypatch.setattr(txn_doing, "CoordinatorClient", record_of)
+    monkeypatch.setattr(txn_actions, "CoordinatorClient", record_of)
     for each in (sinks_of, gather_evidence, end_branch):
-        monkeypatch.setattr(txn_doing, each.__name__, each)
+        monkeypatch.setattr(txn_actions, each.__name__, each)
     resolving = Resolving(BRANCH, TxnVerdict.ABORT, True, "somebody")
     app = SimpleNamespace(conf=SimpleNamespace(id="shop"))
     try:

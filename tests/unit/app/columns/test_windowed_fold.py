@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from onceflow.columns.aggregate import AggregateSpec, WindowedFold
+from onceflow.columns.aggregate_rows import window_prefix, window_start_ms
 from onceflow.columns.batch import RecordBatch
-from onceflow.columns.rows import window_prefix, window_start_ms
 from onceflow.errors import (
     ColumnDecodeError,
     ConfigError,

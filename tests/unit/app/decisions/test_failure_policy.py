@@ -3,8 +3,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from onceflow.decisions.epoch_events import Start
-from onceflow.decisions.failures import (
+from onceflow.decisions.commit.events import Start
+from onceflow.decisions.error_policy import (
     Ending,
     EndNow,
     Failure,

@@ -12,8 +12,9 @@ from zoneinfo import ZoneInfo
 import orjson
 import pytest
 
-from onceflow.demo import publish
-from onceflow.demo.publish import (
+from onceflow.demo import input_producer
+from onceflow.demo.expected_results import compute_truth
+from onceflow.demo.input_producer import (
     DISORDER_S_MAX,
     data_directory,
     flight_records,
@@ -24,7 +25,6 @@ from onceflow.demo.publish import (
     read_weather,
     weather_records,
 )
-from onceflow.demo.truth import compute_truth
 from onceflow.errors import ConfigError
 
 FLIGHTS = 336_776
@@ -82,7 +82,7 @@ def test_aircraft_and_airlines_have_names():
 
 
 def test_data_that_is_not_installed_is_named_with_the_command(monkeypatch):
-    monkeypatch.setattr(publish.importlib.util, "find_spec", lambda _: None)
+    monkeypatch.setattr(input_producer.importlib.util, "find_spec", lambda _: None)
     with pytest.raises(ConfigError, match="pip install"):
         data_directory()
 

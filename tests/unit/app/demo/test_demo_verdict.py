@@ -12,16 +12,17 @@ import pytest
 from typer.testing import CliRunner
 
 from onceflow.cli import demo as command
-from onceflow.decisions.marker import CommittedOffset, Handover, Marker
-from onceflow.decisions.succession import Closed, Windows
-from onceflow.demo import publish, sabotage
+from onceflow.decisions.commit.marker import CommittedOffset, Handover, Marker
+from onceflow.decisions.upgrade.cutover import Closed, Windows
+from onceflow.demo import fault_injection, input_producer
+from onceflow.demo import progress_display as demo_watch
 from onceflow.demo import run as demo_run
-from onceflow.demo import watch as demo_watch
+from onceflow.demo.expected_results import Truth
+from onceflow.demo.fault_injection import Breakage, break_agent
+from onceflow.demo.input_producer import FlightRow, PacedPlan
 from onceflow.demo.names import FLIGHTS, REPORTS, WINDOWS, partitions_of
-from onceflow.demo.publish import FlightRow, PacedPlan
+from onceflow.demo.progress_display import Kill, Watch
 from onceflow.demo.run import Plan, RunResult, highlights
-from onceflow.demo.sabotage import Breakage, break_agent
-from onceflow.demo.truth import Truth
 from onceflow.demo.verify import (
     Findings,
     aircraft_row,
@@ -31,9 +32,8 @@ from onceflow.demo.verify import (
     delays_row,
     window_key,
 )
-from onceflow.demo.watch import Kill, Watch
 from onceflow.demo.workers import WorkerEnded, worker_process
-from onceflow.engine.clients.succession import Muted, Succession
+from onceflow.engine.clients.upgrade_role import Muted, Succession
 from onceflow.errors import DataAtRisk, Unreachable
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
 
@@ -243,7 +243,7 @@ def test_publishing_takes_the_broker_the_rate_and_the_seed(monkeypatch):
         asked.append((config.bootstrap_servers, plan))
         tell("done")
 
-    monkeypatch.setattr(publish, "publish_paced", publish_paced)
+    monkeypatch.setattr(input_producer, "publish_paced", publish_paced)
     options = ["publish", "--broker", "a:1,b:2", "--rate", "7", "--flights", "9", "--seed", "3"]
     outcome = CliRunner().invoke(command.app, options)
     assert outcome.exit_code == 0
@@ -267,17 +267,17 @@ async def test_a_paced_publication_keeps_its_rate(monkeypatch):
         async def stop(self): ...
 
     sent_s = []
-    monkeypatch.setattr(publish, "PlainProducer", Producer)
+    monkeypatch.setattr(input_producer, "PlainProducer", Producer)
     flights = [FlightRow(n, 0, "EWR", "UA", 1, None, None) for n in range(100)]
     began_s = asyncio.get_running_loop().time()
-    await publish.publish_flights(None, flights, rate=400)
+    await input_producer.publish_flights(None, flights, rate=400)
     assert len(sent_s) == 100
     assert sent_s[-1] - began_s >= 0.19, "the third part of 40 comes 0.2 s after the beginning"
 
 
 def test_a_version_that_speaks_early_sends_one_report(monkeypatch):
     monkeypatch.setattr(Muted, "produce", Muted.produce)
-    sabotage.speak_early()
+    fault_injection.speak_early()
     sent = []
     producer = SimpleNamespace(produce=lambda topic, *_: sent.append(topic))
     silent = Muted(producer, (), Succession(()))
@@ -291,5 +291,5 @@ def test_a_version_that_forgets_windows_closes_those_of_a_day_again(monkeypatch)
     windows = Windows(1_000, 1_000)
     closed = Closed(windows, 1, {0: 10**9})
     before_ms = closed.bound_ms(0, 1, windows)
-    sabotage.forget_windows()
+    fault_injection.forget_windows()
     assert closed.bound_ms(0, 1, windows) == before_ms - 86_400_000

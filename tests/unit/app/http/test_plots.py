@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from onceflow.http.drawing import HEIGHT, WIDTH, plot
-from onceflow.http.page import as_rate
+from onceflow.http.status_page import as_rate
+from onceflow.http.svg_layout import HEIGHT, WIDTH, plot
 
 
 def test_a_plot_lies_within_its_box_with_now_at_the_right():

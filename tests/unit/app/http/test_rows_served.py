@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from harness.certificates import Authority
-from onceflow.decisions.queries import Read
+from harness.programs.certificates import Authority
+from onceflow.decisions.query_routing import Read
 from onceflow.errors import ConfigError, Unanswered
-from onceflow.http.asked import Answering, Asked
-from onceflow.http.protection import Protection
-from onceflow.http.questions import Position, Question, Workers
+from onceflow.http.access_control import Protection
+from onceflow.http.query_api import Position, Question, Workers
+from onceflow.http.query_handoff import Answering, Asked
 from onceflow.http.row_connection import RowConnection, RowService
 from onceflow.http.server import AddressOrigin, HttpAddress, HttpServer, Served
-from onceflow.observe.board import WorkerBoard
 from onceflow.observe.health import Health
 from onceflow.observe.metrics import WorkerMetrics
+from onceflow.observe.status_snapshot import WorkerBoard
 from onceflow.settings import HttpExposure
 
 if TYPE_CHECKING:

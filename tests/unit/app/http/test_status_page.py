@@ -12,15 +12,14 @@ from html.parser import HTMLParser
 import orjson
 import pytest
 
-from harness.page_documents import (
+from harness.monitoring.page_documents import (
     NASTY,
     calm_worker,
     leading_member,
     topology,
     troubled_worker,
 )
-from onceflow.http.drawing import Direction, draw
-from onceflow.http.page import (
+from onceflow.http.status_page import (
     WORDS,
     Level,
     as_clock,
@@ -32,7 +31,10 @@ from onceflow.http.page import (
     security_policy,
     verdict_of,
 )
-from onceflow.observe.board import (
+from onceflow.http.svg_layout import Direction, draw
+from onceflow.observe.health import Health
+from onceflow.observe.node_monitoring import MemberIdentity, MemberView
+from onceflow.observe.status_snapshot import (
     CrewRow,
     Diagram,
     Edge,
@@ -41,8 +43,6 @@ from onceflow.observe.board import (
     WorkerBoard,
     WorkerFacts,
 )
-from onceflow.observe.health import Health
-from onceflow.observe.member import MemberIdentity, MemberView
 
 SECTIONS = [
     "trend",

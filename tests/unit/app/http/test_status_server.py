@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from onceflow.decisions.succession import SILENT, Role, Stage
+from onceflow.decisions.upgrade.cutover import SILENT, Role, Stage
 from onceflow.errors import ConfigError
 from onceflow.http import server as server_module
-from onceflow.http.protection import Protection
+from onceflow.http.access_control import Protection
 from onceflow.http.server import AddressOrigin, HttpAddress, HttpServer, Served
 from onceflow.limits import HTTP_CONNECTIONS_MAX, HTTP_LINE_BYTES_MAX
-from onceflow.observe.board import WorkerBoard
 from onceflow.observe.catalogue import DEAD_LETTERS
 from onceflow.observe.health import Health
 from onceflow.observe.metrics import WorkerMetrics
+from onceflow.observe.status_snapshot import WorkerBoard
 from onceflow.settings import HttpExposure
 
 if TYPE_CHECKING:

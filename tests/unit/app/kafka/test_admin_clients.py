@@ -6,19 +6,21 @@ import concurrent.futures
 
 import pytest
 
-from onceflow.kafka import queries
+from onceflow.kafka import blocking_requests
+from onceflow.kafka.blocking_requests import SharedClient
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.errors import Connection
-from onceflow.kafka.queries import SharedClient
 
 
 @pytest.fixture
 def ended(monkeypatch):
     """The clients that were ended, in order."""
     found = []
-    leave = queries.Client.__exit__
+    leave = blocking_requests.Client.__exit__
     monkeypatch.setattr(
-        queries.Client, "__exit__", lambda self, *_: (found.append(self), leave(self, *_))[1]
+        blocking_requests.Client,
+        "__exit__",
+        lambda self, *_: (found.append(self), leave(self, *_))[1],
     )
     return found
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import pytest
 
-from harness.certificates import Authority
+from harness.programs.certificates import Authority
 from onceflow.errors import ConfigError
 from onceflow.kafka.aiokafka_options import connection_options
 from onceflow.kafka.configuration import ClientConfig

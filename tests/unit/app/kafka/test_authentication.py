@@ -16,7 +16,7 @@ from confluent_kafka.admin import AdminClient
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, Unreachable
-from onceflow.kafka import tokens
+from onceflow.kafka import oauth_tokens
 from onceflow.kafka.authentication import FAILURE_SHOWN_S
 from onceflow.kafka.configuration import ClientConfig, Hooks, admin_config, reader_config
 from onceflow.kafka.errors import Connection
@@ -133,7 +133,7 @@ def test_a_failed_refresh_keeps_the_token_and_is_retried_with_backoff(
     assert "fetching an OAuth token failed" in config.authentication.failure()
     assert "hunter2" not in caplog.text + config.authentication.failure()
     service.instead = None
-    clock.now_s += tokens.RETRY_S_MAX
+    clock.now_s += oauth_tokens.RETRY_S_MAX
     assert leased(config) == f"token-{service.calls}"
     assert config.authentication.failure() == ""
 
@@ -143,7 +143,7 @@ def test_a_hanging_callback_is_reported_and_called_again(clock, config, caplog):
     clock.now_s += 50
     clock.is_hanging = True
     assert [leased(config), leased(config), len(clock.threads)] == ["token-1", "token-1", 1]
-    clock.now_s += tokens.FETCH_S_MAX
+    clock.now_s += oauth_tokens.FETCH_S_MAX
     assert leased(config) == "token-1"
     assert "TimeoutError" in caplog.text
     clock.threads[1]()
@@ -168,7 +168,7 @@ def test_the_callbacks_error_is_a_warning_in_health_without_its_secrets(clock, c
 def test_a_rejected_token_is_replaced_before_its_time(clock, config):
     leased(config)
     config.authentication.succeeded()
-    clock.now_s += tokens.RETRY_S_MAX
+    clock.now_s += oauth_tokens.RETRY_S_MAX
     report(config, K(K._AUTHENTICATION, '{"status":"invalid_token"}'))
     assert leased(config) == "token-2"
 
@@ -297,7 +297,7 @@ def test_oidc_tokens_come_from_the_cache(provider):
     assert provider.forms == [b"grant_type=client_credentials&scope=read%20write"]
     token = config.authentication.tokens.get()
     assert token.extensions == {"logicalCluster": "lkc-1", "pool": "p"}
-    assert token.expiry_unix_s == tokens.expiry_of(token.value)
+    assert token.expiry_unix_s == oauth_tokens.expiry_of(token.value)
     assert "sasl.oauthbearer.method" not in admin_config(config)
 
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 
-from harness.polling import Recorder
+from harness.kafka.poll_recorder import Recorder
 from onceflow.limits import JOIN_LOOK_S
 
 

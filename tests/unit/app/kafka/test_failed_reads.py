@@ -7,7 +7,7 @@ import types
 
 from confluent_kafka import KafkaError, Message
 
-from harness.polling import Recorder
+from harness.kafka.poll_recorder import Recorder
 from onceflow.errors import DataAtRisk, OutcomeUnknown, Unreachable
 from onceflow.limits import FAILED_READS_MAX
 

@@ -9,10 +9,10 @@ from confluent_kafka import KafkaError, Message
 
 from onceflow.errors import ConfigError, DataAtRisk, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka import changelog
-from onceflow.kafka.changelog import ChangelogReader, ReaderPool, poll_on
+from onceflow.kafka import changelog_reader
+from onceflow.kafka.blocking_requests import Watermarks
+from onceflow.kafka.changelog_reader import ChangelogReader, ReaderPool, poll_on
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.queries import Watermarks
 
 P, Q = Partition("log", 0), Partition("log", 1)
 ENDS = dict.fromkeys((P, Q), Watermarks(0, 9))
@@ -60,7 +60,7 @@ def reader_of(monkeypatch):
     """Makes a reader of P and Q, which end at 9, over the batches of a client."""
 
     def made(*batches):
-        monkeypatch.setattr(changelog, "Consumer", lambda *_: Client(*batches))
+        monkeypatch.setattr(changelog_reader, "Consumer", lambda *_: Client(*batches))
         return ChangelogReader(ClientConfig("127.0.0.1:1"), {P: 0, Q: 0}, watermarks=ENDS)
 
     return made
@@ -100,7 +100,7 @@ class Consumers:
     def __init__(self, monkeypatch, *batches):
         self.created = []
         self._batches = list(batches)
-        monkeypatch.setattr(changelog, "Consumer", self._create)
+        monkeypatch.setattr(changelog_reader, "Consumer", self._create)
         self.pool = ReaderPool(ClientConfig("127.0.0.1:1"), None)
         self.pool.connect()
 
@@ -136,7 +136,7 @@ def test_concurrent_readers_do_not_share_a_consumer(monkeypatch):
 @pytest.mark.parametrize("code", [KafkaError.UNKNOWN_TOPIC_ID, KafkaError._TRANSPORT, None])
 def test_a_reused_consumer_that_fails_or_stalls_is_replaced_without_a_gap(monkeypatch, code):
     if code is None:
-        monkeypatch.setattr(changelog, "_REUSED_SILENCE_S", -1.0)
+        monkeypatch.setattr(changelog_reader, "_REUSED_SILENCE_S", -1.0)
     stale = [record(P, 7), *([] if code is None else [news(P, code)])]
     consumers = Consumers(monkeypatch, [stale], [[record(P, 8)]])
     assert consumers.read(7) == [7, 8]

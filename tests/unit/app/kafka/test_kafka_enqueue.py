@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.plain import enqueue
+from onceflow.kafka.idempotent_producer import enqueue
 from onceflow.kafka.producer import EndOutcome, TransactionalProducer
 
 

@@ -18,7 +18,14 @@ from onceflow.errors import ConfigError, Unreachable
 from onceflow.localkafka import LocalKafka, readiness, start_detached, status, stop_detached
 from onceflow.localkafka.broker import Broker
 from onceflow.localkafka.cluster import directory_for, external_addresses, remember_ports
-from onceflow.localkafka.plan import Node, Plan, load_plan, make_plan, save_plan, server_properties
+from onceflow.localkafka.cluster_config import (
+    Node,
+    Plan,
+    load_plan,
+    make_plan,
+    save_plan,
+    server_properties,
+)
 from onceflow.localkafka.readiness import (
     Address,
     CoordinatorKind,

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from onceflow.errors import ConfigError
-from onceflow.localkafka import jars, plan
+from onceflow.localkafka import cluster_config, jars
 from onceflow.localkafka.jars import (
     cache_directory,
     classpath,
@@ -167,13 +167,13 @@ def test_kafka_home_is_used_as_it_is_and_refused_if_it_is_no_distribution(bare, 
 
 
 def test_free_ports_are_different_free_and_outside_the_range_of_outgoing_connections():
-    found = plan.free_ports(5, avoid=frozenset(range(15_000, 31_000)))
+    found = cluster_config.free_ports(5, avoid=frozenset(range(15_000, 31_000)))
     assert len(set(found)) == 5
     assert all(31_000 <= port <= 32_000 for port in found)
 
 
 def test_a_port_that_a_living_process_chose_is_not_chosen_by_another():
-    (port,) = plan.free_ports(1)
+    (port,) = cluster_config.free_ports(1)
     program = (
         "import sys; from onceflow.localkafka import plan as ports;"
         "ports.PORT_FIRST = ports.PORT_LAST = int(sys.argv[1]);"
@@ -191,11 +191,11 @@ def test_a_port_in_use_is_named():
         server.bind(("127.0.0.1", 0))
         server.listen()
         port = server.getsockname()[1]
-        assert not plan.is_free(port)
+        assert not cluster_config.is_free(port)
         with pytest.raises(ConfigError, match=f"Port {port} on 127.0.0.1 is in use"):
-            plan.require_free(port, "or none")
+            cluster_config.require_free(port, "or none")
 
 
 def test_a_number_that_is_no_port_is_refused():
     with pytest.raises(ConfigError, match="70000 is not a TCP port"):
-        plan.require_free(70_000, "or none")
+        cluster_config.require_free(70_000, "or none")

@@ -13,7 +13,7 @@ from onceflow.observe.catalogue import (
     MetricKind,
     MetricSpec,
 )
-from onceflow.observe.statistics import STATISTICS_CATALOGUE
+from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
 
 PROMISED = {
     "onceflow_build_info",

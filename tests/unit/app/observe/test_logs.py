@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from onceflow.observe import logs
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import INSTALLED, STACK_BEGINS, without_libraries
 from onceflow.observe.redaction import is_secret, redact, redact_text
 
@@ -57,7 +57,7 @@ def test_a_line_has_the_promised_keys(stream: io.StringIO) -> None:
 
 def test_other_threads_carry_the_process_keys_but_not_the_tasks(stream: io.StringIO) -> None:
     logs.bind_process(app="shop", worker_id="worker-1", incarnation="f00d")
-    log = logs.EventLogger("onceflow.kafka.poll")
+    log = logs.EventLogger("onceflow.kafka.poll_thread")
     with logs.bound(task="4_0"):
         thread = threading.Thread(target=log.info, args=(LogEvent.WORKER_STARTED,))
         thread.start()
@@ -70,7 +70,7 @@ def test_other_threads_carry_the_process_keys_but_not_the_tasks(stream: io.Strin
 def test_with_several_applications_a_line_names_that_which_it_is_about(
     stream: io.StringIO,
 ) -> None:
-    log = logs.EventLogger("onceflow.kafka.poll")
+    log = logs.EventLogger("onceflow.kafka.poll_thread")
 
     def start(app: str) -> threading.Thread:
         logs.bind_process(app=app, worker_id="-", incarnation=f"of-{app}")

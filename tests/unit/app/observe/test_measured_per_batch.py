@@ -12,7 +12,7 @@ import prometheus_client
 import pytest
 
 import onceflow
-from harness.sink_apps import sample
+from harness.sinks.small_apps import sample
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.testing import TopologyDriver
 

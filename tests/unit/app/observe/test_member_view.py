@@ -5,16 +5,16 @@ from __future__ import annotations
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from harness.coordinator_group import HOST
+from harness.consensus.single_node_coordinator import HOST
 from onceflow.cli.meta_serve import facts_of
-from onceflow.coordinator.group_machine import GroupMachine
+from onceflow.coordinator.cluster_state_machine import GroupMachine
 from onceflow.observe.catalogue import (
     MEMBER_APPEND_DURATION,
     MEMBER_CATALOGUE,
     MEMBER_NUMBERS,
     PREFIX,
 )
-from onceflow.observe.member import (
+from onceflow.observe.node_monitoring import (
     STALLED_S,
     Durations,
     MemberFacts,
@@ -25,7 +25,7 @@ from onceflow.observe.member import (
 )
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.server import ServerOptions, start_member
-from onceflow_consensus.server.conversations import DURATION_BOUNDS_S, DurationCounts
+from onceflow_consensus.server.client_connection import DURATION_BOUNDS_S, DurationCounts
 from onceflow_consensus.transport.addresses import Address, MemberAddresses
 
 WHO = MemberIdentity("shops", "2", "raft", "0.1.0")

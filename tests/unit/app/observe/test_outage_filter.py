@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import LIBRDKAFKA_LOGGER, EventLine, OutageFilter
 
 

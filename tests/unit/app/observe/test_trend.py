@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from onceflow.ids import Partition
-from onceflow.observe.board import SAMPLE_S, TREND_S, Trend, TrendRow
+from onceflow.observe.status_snapshot import SAMPLE_S, TREND_S, Trend, TrendRow
 
 ORDERS = Partition("orders", 0)
 

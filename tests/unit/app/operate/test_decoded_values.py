@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from onceflow.operate.schemas import decoded
-from onceflow.schemas.known import Schemas
-from onceflow.schemas.schema_text import SchemaText, of_number
+from onceflow.operate.schema_decoding import decoded
+from onceflow.schemas.registered_schema import SchemaText, of_number
+from onceflow.schemas.schema_cache import Schemas
 
 
 class Known:

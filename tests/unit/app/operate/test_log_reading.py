@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from onceflow.ids import Partition
 from onceflow.kafka import producer
-from onceflow.kafka.changelog import before
+from onceflow.kafka.changelog_reader import before
 from onceflow.kafka.records import Run
 from onceflow.limits import LOG_SILENCE_S
 

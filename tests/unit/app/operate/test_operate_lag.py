@@ -10,8 +10,8 @@ import pytest
 
 from onceflow.cli.lag import print_report
 from onceflow.cli.printing import print_json
-from onceflow.decisions.marker import Handover, Marker
-from onceflow.decisions.takeover import ResetPolicy
+from onceflow.decisions.commit.marker import Handover, Marker
+from onceflow.decisions.commit.takeover import ResetPolicy
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import CommitEpoch, Incarnation, Partition
 from onceflow.kafka.admin import Group, Member
@@ -30,7 +30,7 @@ from onceflow.operate.lag import (
     refuse,
     report_of,
 )
-from onceflow.operate.reset import GUARD
+from onceflow.operate.reset.planning import GUARD
 from onceflow.operate.target import Target
 
 IN_0 = Partition("in", 0)

@@ -11,8 +11,8 @@ import pytest
 import onceflow
 from onceflow.cli import main
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.runtime.status import diagram_of
-from onceflow.engine.runtime.topology import EdgeKind, TopicRole, topology_of
+from onceflow.engine.runtime.status_collector import diagram_of
+from onceflow.engine.runtime.topology_description import EdgeKind, TopicRole, topology_of
 from onceflow.errors import ConfigError
 from onceflow.operate.target import bootstrap_of, runtime_in, target_of_app, target_of_broker
 from onceflow.operate.topology import (
@@ -32,9 +32,9 @@ def shop(monkeypatch, tmp_path):
     monkeypatch.setenv("SHOP_APP", "shop")
     monkeypatch.setenv("SHOP_BROKER", "onceflow://localhost:9")
     monkeypatch.setenv("SHOP_DATA", str(tmp_path))
-    sys.modules.pop("harness.shopapp", None)
-    yield importlib.import_module("harness.shopapp").app
-    sys.modules.pop("harness.shopapp", None)
+    sys.modules.pop("harness.driver.shop_app", None)
+    yield importlib.import_module("harness.driver.shop_app").app
+    sys.modules.pop("harness.driver.shop_app", None)
 
 
 @pytest.fixture
@@ -163,7 +163,7 @@ def test_a_kept_past_needs_a_topic_and_a_right_and_its_cost_may_not_be_known(
     settings = runtime_of(shop).settings.model_copy(update={"keep_past": "1d"})
     monkeypatch.setattr(runtime_of(shop), "settings", settings)
     with pytest.raises(SystemExit):
-        main(["topology", "harness.shopapp:app", "--resources", "-o", "json"])
+        main(["topology", "harness.driver.shop_app:app", "--resources", "-o", "json"])
     found, said = capsys.readouterr()
     document = json.loads(found)
     [notes] = [each for each in document["topics"] if each["roles"] == ["moments"]]
@@ -251,7 +251,7 @@ def test_a_broker_that_is_given_goes_before_the_applications_own(shop):
 )
 def test_documents_have_their_fields(shop, capsys, arguments, fields):
     with pytest.raises(SystemExit) as left:
-        main(["topology", "harness.shopapp:app", *arguments, "-o", "json"])
+        main(["topology", "harness.driver.shop_app:app", *arguments, "-o", "json"])
     document = json.loads(capsys.readouterr().out)
     assert left.value.code == 0
     assert list(document) == fields
@@ -275,7 +275,7 @@ def test_documents_have_their_fields(shop, capsys, arguments, fields):
 )
 def test_every_form_is_shown(shop, capsys, arguments, shown):
     with pytest.raises(SystemExit) as left:
-        main(["topology", "harness.shopapp:app", *arguments])
+        main(["topology", "harness.driver.shop_app:app", *arguments])
     assert left.value.code == 0
     assert shown in capsys.readouterr().out
 

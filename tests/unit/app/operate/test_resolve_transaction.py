@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from onceflow.decisions.marker import Marker
+from onceflow.decisions.commit.marker import Marker
 from onceflow.errors import OnceflowError
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
 from onceflow.operate.resolve_transaction import Evidence, Fencing, TxnVerdict, refuse_contradiction

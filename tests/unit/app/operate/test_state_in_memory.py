@@ -5,8 +5,8 @@ from __future__ import annotations
 import operator
 
 import onceflow
-from harness.commands_in_memory import World, state, topic
-from onceflow.engine.tables.shapes import RowWish, forms_of_key, forms_of_prefix
+from harness.commands.in_memory import World, state, topic
+from onceflow.engine.tables.row_layouts import RowWish, forms_of_key, forms_of_prefix
 
 
 def tables(app):

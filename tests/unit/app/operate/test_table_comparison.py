@@ -7,15 +7,15 @@ from decimal import Decimal
 
 import pytest
 
-from onceflow.decisions.spans import Span, TimedRow
-from onceflow.decisions.upgrade import TableDefinition, TablePlan, Treatment
-from onceflow.engine.records.json_notes import write_value
+from onceflow.decisions.event_time.timer_index import Span, TimedRow
+from onceflow.decisions.upgrade.manifest import TableDefinition, TablePlan, Treatment
+from onceflow.engine.serde.typed_json import write_value
 from onceflow.ids import Partition
 from onceflow.kafka.records import Run
 from onceflow.operate.upgrade.comparison import Comparison, has_timers, shape_for
 from onceflow.operate.upgrade.unrecorded_corrections import Downtime, corrections_during
 from onceflow.state.keys import GRACE_KEY, to_changelog
-from onceflow.state.timed_rows import ROWS_FROM, alarm_key, pack, page_key
+from onceflow.state.timer_rows import ROWS_FROM, alarm_key, pack, page_key
 
 ANN = b'"ann"'
 WINDOW = b'["ann",[0.0,59.9]]'

@@ -9,11 +9,17 @@ import pytest
 import onceflow
 from onceflow.cli.upgrade import topics_document
 from onceflow.cli.worker import SecondVersion
-from onceflow.decisions.marker import Handover, KeptPosition, Marker
-from onceflow.decisions.succession import Closed, Role, Stage, Windows
-from onceflow.decisions.upgrade import Manifest, StandbyPlan, TableDefinition, TablePlan, Treatment
-from onceflow.engine.clients.succession import Begun, Report, names_of
-from onceflow.engine.clients.upgrade_notes import manifest_note, plan_note
+from onceflow.decisions.commit.marker import Handover, KeptPosition, Marker
+from onceflow.decisions.upgrade.cutover import Closed, Role, Stage, Windows
+from onceflow.decisions.upgrade.manifest import (
+    Manifest,
+    StandbyPlan,
+    TableDefinition,
+    TablePlan,
+    Treatment,
+)
+from onceflow.engine.clients.upgrade_metadata import manifest_note, plan_note
+from onceflow.engine.clients.upgrade_role import Begun, Report, names_of
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.offsets import Committed

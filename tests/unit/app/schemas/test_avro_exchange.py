@@ -11,7 +11,7 @@ from uuid import UUID
 import faust
 import pytest
 
-from harness.schema_sides import Confluent, Ours
+from harness.schemas.serializers import Confluent, Ours
 
 NOW = datetime(2026, 7, 1, 12, 0, 0, 123000, tzinfo=UTC)
 

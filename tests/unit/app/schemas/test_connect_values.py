@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from harness import schema_sides
-from harness.schema_sides import Ours
+from harness.schemas import serializers
+from harness.schemas.serializers import Ours
 
-LINES = (Path(schema_sides.__file__).parent / "connect" / "values.tsv").read_text().splitlines()
+LINES = (Path(serializers.__file__).parent / "connect" / "values.tsv").read_text().splitlines()
 ANY = Context(prec=200)
 BYTES = b"\xff\0\5"
 UNSCALED = (5 * 10**127).to_bytes(54, "big")

@@ -10,8 +10,8 @@ import faust
 import pytest
 from confluent_kafka.schema_registry import Schema
 
-from harness.schema_sides import Confluent, Ours
-from onceflow.schemas.models import fitting_json
+from harness.schemas.serializers import Confluent, Ours
+from onceflow.schemas.schema_generation import fitting_json
 
 AMOUNT = {"type": "number", "multipleOf": 0.01}
 CENTS = json.dumps({"type": "integer", "multipleOf": 5})

@@ -15,11 +15,11 @@ from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, Proto
 from confluent_kafka.serialization import MessageField, SerializationContext
 from google.protobuf import message_factory
 
-from harness.protoc import descriptors_of, pool_of
-from onceflow.schemas.known import Schemas, Wish
+from harness.schemas.protoc import descriptors_of, pool_of
 from onceflow.schemas.protobuf import ProtobufSchema
+from onceflow.schemas.registered_schema import PROTOBUF
 from onceflow.schemas.registry import Registry
-from onceflow.schemas.schema_text import PROTOBUF
+from onceflow.schemas.schema_cache import Schemas, Wish
 
 NOON = datetime(2026, 7, 2, 12, 0, 0, 123456, UTC)
 

@@ -7,9 +7,9 @@ from decimal import Decimal
 
 import pytest
 
-from onceflow.schemas.known import Schemas, Wish
 from onceflow.schemas.protobuf import ProtobufSchema
-from onceflow.schemas.schema_text import PROTOBUF, Registered, SchemaText, of_number
+from onceflow.schemas.registered_schema import PROTOBUF, Registered, SchemaText, of_number
+from onceflow.schemas.schema_cache import Schemas, Wish
 
 PROTO = """
 syntax = "proto3";

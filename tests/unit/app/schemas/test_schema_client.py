@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from harness.certificates import Authority
+from harness.programs.certificates import Authority
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.schemas.registry import Registry
 

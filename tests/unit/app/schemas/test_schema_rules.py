@@ -12,9 +12,9 @@ from confluent_kafka.schema_registry import RuleSet, Schema
 import onceflow
 from onceflow.engine.clients.context import context_of
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.operate.check_rules import Level
-from onceflow.operate.schemas import check_schemas
-from onceflow.schemas.schema_text import Use, rule_in_the_way
+from onceflow.operate.check.rules import Level
+from onceflow.operate.check.schemas import check_schemas
+from onceflow.schemas.registered_schema import Use, rule_in_the_way
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 ENCRYPT = {"name": "cards", "kind": "TRANSFORM", "type": "ENCRYPT", "mode": "WRITEREAD"}

@@ -8,12 +8,17 @@ from datetime import datetime
 import faust
 import pytest
 
-from onceflow.engine.records.schema_codec import model_of, plain_of
+from onceflow.engine.serde.schema_codec import model_of, plain_of
 from onceflow.errors import ConfigError
-from onceflow.schemas import models
-from onceflow.schemas.proto_text import file_of
+from onceflow.schemas import schema_generation
+from onceflow.schemas.proto_parser import file_of
 from onceflow.schemas.protobuf import ProtobufSchema, files_of
-from onceflow.schemas.schema_text import prefix_of, prefixes, take_from_headers, without_prefix
+from onceflow.schemas.registered_schema import (
+    prefix_of,
+    prefixes,
+    take_from_headers,
+    without_prefix,
+)
 
 
 class Line(faust.Record):
@@ -31,7 +36,7 @@ class Order(faust.Record):
 
 
 def test_a_record_becomes_an_avro_schema():
-    fields = json.loads(models.avro_text(model_of(Order), model_of))["fields"]
+    fields = json.loads(schema_generation.avro_text(model_of(Order), model_of))["fields"]
     assert [(each["name"], each["type"]) for each in fields] == [
         ("customer", "string"),
         ("at", {"type": "long", "logicalType": "timestamp-micros"}),
@@ -55,7 +60,7 @@ def test_a_record_becomes_an_avro_schema():
 
 
 def test_a_record_becomes_a_json_schema():
-    schema = json.loads(models.json_text(model_of(Order), model_of))
+    schema = json.loads(schema_generation.json_text(model_of(Order), model_of))
     assert schema["required"] == ["customer", "at", "lines", "again"]
     assert schema["properties"]["lines"]["items"] == {"$ref": "#/definitions/Line"}
     assert schema["definitions"]["Line"]["properties"] == {"count": {"type": "integer"}}
@@ -66,7 +71,7 @@ def test_a_type_without_a_form_is_refused():
         what: int | str
 
     with pytest.raises(ConfigError, match=r"Odd\.what"):
-        models.avro_text(model_of(Odd), model_of)
+        schema_generation.avro_text(model_of(Odd), model_of)
 
 
 def test_records_are_written_without_the_names_of_their_classes():

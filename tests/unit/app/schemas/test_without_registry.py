@@ -5,9 +5,9 @@ from __future__ import annotations
 import faust
 
 import onceflow
-from onceflow.operate.line_records import Fields, Line
-from onceflow.operate.line_writing import LineForm
-from onceflow.operate.trial import Sent, Trial
+from onceflow.operate.records.line_encoder import LineForm
+from onceflow.operate.records.line_parser import Fields, Line
+from onceflow.operate.records.trial_run import Sent, Trial
 from onceflow.testing import TopologyDriver
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from onceflow.sinks.mysql_rows import Shape
+from onceflow.sinks.mysql.rows import Shape
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.rows import refusals
 

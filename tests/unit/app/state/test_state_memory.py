@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from harness.task_stores import BUDGET_BYTES, open_store
+from harness.state.task_stores import BUDGET_BYTES, open_store
 from onceflow.errors import ConfigError
 from onceflow.limits import STORE_MEMORY_BYTES_MIN
 from onceflow.state import database

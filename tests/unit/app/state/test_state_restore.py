@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from harness.task_stores import open_store
+from harness.state.task_stores import open_store
 from onceflow.errors import DeserializationError
 from onceflow.limits import RESTORE_CHUNK_BYTES, RESTORE_CHUNK_RECORDS
 from onceflow.state.keys import window_key

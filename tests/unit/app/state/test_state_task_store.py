@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from harness.awaiting import until
-from harness.task_stores import BUDGET_BYTES, IDENTITY, TRUSTED_FOR_MS, open_store
+from harness.state.task_stores import BUDGET_BYTES, IDENTITY, TRUSTED_FOR_MS, open_store
 from onceflow.errors import ConfigError, InvariantViolation, StorageFailed, TaskCorrupted
 from onceflow.limits import STORE_CLOCK_SKEW_MS, STORE_FLUSH_MS
 from onceflow.state.database import MemoryBudget
@@ -329,7 +329,7 @@ def test_removing_takes_a_closed_store_and_refuses_an_open_one(path):
 def test_a_store_of_another_process_is_refused_by_path(path):
     fill(path)
     script = (
-        "import sys; from pathlib import Path; from harness.task_stores import open_store\n"
+        "import sys; from pathlib import Path; from harness.state.task_stores import open_store\n"
         "store = open_store(Path(sys.argv[1])); print('open', flush=True); sys.stdin.read()"
     )
     holder = subprocess.Popen(

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from onceflow.settings import Settings
-from onceflow.supervisor.fleet import WORKER_PROGRAM, Fleet, plan_child
+from onceflow.supervisor.worker_supervisor import WORKER_PROGRAM, Fleet, plan_child
 
 
 def fleet(environ: dict[str, str]) -> Fleet:

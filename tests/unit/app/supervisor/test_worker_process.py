@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 
 import onceflow
-from onceflow.supervisor.fleet import WORKER_PROGRAM
 from onceflow.supervisor.worker_process import separate
+from onceflow.supervisor.worker_supervisor import WORKER_PROGRAM
 
 
 def test_workers_share_neither_a_chosen_web_port_nor_data_directory():

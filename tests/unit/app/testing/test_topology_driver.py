@@ -13,8 +13,8 @@ import faust
 import pytest
 
 import onceflow
-from harness.rebalancing import Rebalancing
-from harness.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
+from harness.driver.rebalancing import Rebalancing
+from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.sinks import PostgreSQL, SQLite

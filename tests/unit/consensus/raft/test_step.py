@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from onceflow_consensus.errors import InvalidOptions, InvariantViolation, MessageRefused
-from onceflow_consensus.raft import following
+from onceflow_consensus.raft import follower
 from onceflow_consensus.raft.confchange import configuration_of
 from onceflow_consensus.raft.messages import Entry, HardState, Message, MessageKind, RaftSnapshot
 from onceflow_consensus.raft.node import RaftNode
@@ -251,7 +251,7 @@ def test_only_a_follower_installs_a_snapshot(new_replica):
     replica = leading(new_replica)
     received = RaftSnapshot(50, 1, configuration_of(frozenset({1, 2, 3})))
     with pytest.raises(InvariantViolation, match="INV-RAFT-10"):
-        following._restore(replica.state, received)
+        follower._restore(replica.state, received)
 
 
 def test_an_empty_snapshot_is_never_sent(new_replica):

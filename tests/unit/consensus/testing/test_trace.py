@@ -29,12 +29,12 @@ from onceflow_consensus.testing.simulator.__main__ import main as simulate
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
 from onceflow_consensus.testing.simulator.mutations import mutated
 from onceflow_consensus.testing.simulator.plan import draw_plan
-from onceflow_consensus.testing.simulator.running import play
+from onceflow_consensus.testing.simulator.runner import play
 from onceflow_consensus.testing.trace_judge import judge_trace, main
 from onceflow_consensus.testing.trace_lines import TraceRejected, TraceUnreadable, parse_trace
+from onceflow_consensus.tracing.factory import TraceFile, start_traced_replica
 from onceflow_consensus.tracing.lines import MORE_TAG, PAXOS_TAG, TAG, Trace
 from onceflow_consensus.tracing.raft import TracedRaft
-from onceflow_consensus.tracing.starting import TraceFile, start_traced_replica
 
 CASES = Path(__file__).parents[3] / "scenarios/etcd_raft/interaction"
 OWN_CASES = Path(__file__).parents[1] / "interaction_cases"

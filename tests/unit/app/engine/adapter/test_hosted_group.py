@@ -9,7 +9,7 @@ import textwrap
 import pytest
 
 import onceflow
-from harness.sqlite_participant import SqliteParticipant
+from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.engine.adapter.worker import (
     GROUP_DIRECTORY,
     group_directory,
@@ -17,8 +17,8 @@ from onceflow.engine.adapter.worker import (
     use_group,
 )
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.supervisor.hosting import COORDINATOR_PROGRAM, EXIT_NOT_NEEDED
-from onceflow.supervisor.lifeline import open_lifeline
+from onceflow.supervisor.embedded_coordinator import COORDINATOR_PROGRAM, EXIT_NOT_NEEDED
+from onceflow.supervisor.parent_watchdog import open_lifeline
 
 
 def app_with(tmp_path, sinks, **settings):

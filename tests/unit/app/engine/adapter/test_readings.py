@@ -9,8 +9,8 @@ from typing import Optional
 import faust
 import pytest
 
-from onceflow.columns.jsontext import read_json, read_time
-from onceflow.engine.records.json_codec import write_json
+from onceflow.columns.json_parsing import read_json, read_time
+from onceflow.engine.serde.json_codec import write_json
 
 
 class Seen(faust.Record, isodates=True):

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from harness.table_driver import TableDriver, make_app
+from harness.driver.table_driver import TableDriver, make_app
 from onceflow.engine.adapter.router import NotRouted
 from onceflow.ids import Partition
 

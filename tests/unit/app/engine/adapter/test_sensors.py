@@ -17,8 +17,8 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor, SimpleSpanProcess
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import onceflow
-from onceflow.engine.adapter.sensed import Sensed
-from onceflow.engine.records.traces import ABORTED
+from onceflow.engine.adapter.sensor_hooks import Sensed
+from onceflow.engine.execution.tracing import ABORTED
 from onceflow.testing import TopologyDriver
 
 TRACE = "0af7651916cd43dd8448eb211c80319c"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import faust
 import pytest
 
-from harness.table_driver import make_app
+from harness.driver.table_driver import make_app
 from onceflow.errors import ConfigError
 
 

@@ -9,13 +9,13 @@ import faust
 import pytest
 
 import onceflow
-from harness.rebalancing import Rebalancing
-from harness.table_driver import make_app
-from onceflow.decisions import epoch_events as ev
+from harness.driver.rebalancing import Rebalancing
+from harness.driver.table_driver import make_app
+from onceflow.decisions.commit import events as ev
 from onceflow.engine.adapter import worker as worker_module
 from onceflow.engine.adapter.worker import Worker
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.tables import tasks
+from onceflow.engine.tasks import task_manager
 from onceflow.errors import TopologyError
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
@@ -89,7 +89,7 @@ async def test_a_stopped_worker_leaves_no_task_behind():
 async def test_a_worker_that_fails_in_a_rebalance_leaves_no_store_open(tmp_path, monkeypatch):
     """A partition that comes back while its store is still being closed."""
     closing, ending = threading.Event(), threading.Event()
-    close_stores, close_all = tasks._close_all, tasks.Tasks.close_all
+    close_stores, close_all = task_manager._close_all, task_manager.Tasks.close_all
 
     def close_late(stores):
         closing.set()
@@ -100,8 +100,8 @@ async def test_a_worker_that_fails_in_a_rebalance_leaves_no_store_open(tmp_path,
         ending.set()
         await close_all(self)
 
-    monkeypatch.setattr(tasks, "_close_all", close_late)
-    monkeypatch.setattr(tasks.Tasks, "close_all", end)
+    monkeypatch.setattr(task_manager, "_close_all", close_late)
+    monkeypatch.setattr(task_manager.Tasks, "close_all", end)
 
     def counting():
         app = onceflow.App("killed", topic_partitions=1)

@@ -10,7 +10,7 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.decisions.ending import RunUntil
+from onceflow.decisions.event_time.bounded_run import RunUntil
 from onceflow.engine.adapter.worker import Printed, find_app, run
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import ConfigError

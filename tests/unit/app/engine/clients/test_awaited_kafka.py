@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import onceflow
 from harness.awaiting import until
-from onceflow.engine.clients import clients
+from onceflow.engine.clients import kafka_clients
 from onceflow.testing import TopologyDriver
 from onceflow.testing.memory_clients import MemoryAdmin
 
@@ -16,7 +16,7 @@ async def test_a_kafka_that_does_not_answer_yet_is_told_with_the_next_step(
         await until(lambda: "kafka_unreachable" in caplog.text)
         return "memory"
 
-    monkeypatch.setattr(clients, "AWAITED_S", 0.0)
+    monkeypatch.setattr(kafka_clients, "AWAITED_S", 0.0)
     monkeypatch.setattr(MemoryAdmin, "cluster_id", answer_when_it_is_told)
     async with TopologyDriver(onceflow.App("awaiting"), tmp_path):
         pass

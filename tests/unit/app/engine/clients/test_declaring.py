@@ -12,10 +12,10 @@ from confluent_kafka import KafkaError
 
 import onceflow
 from onceflow.engine.adapter.faust_settings import replication_factor
-from onceflow.engine.clients.features import Features
-from onceflow.engine.clients.topics import DEAD_LETTERS, Declarations
+from onceflow.engine.clients.broker_features import Features
+from onceflow.engine.clients.topic_creation import DEAD_LETTERS, Declarations
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.runtime.topology import topology_of
+from onceflow.engine.runtime.topology_description import topology_of
 from onceflow.errors import ConfigError, TopologyError
 from onceflow.testing import TopologyDriver
 

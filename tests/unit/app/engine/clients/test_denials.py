@@ -8,9 +8,9 @@ import pytest
 from confluent_kafka import KafkaError
 
 import onceflow
-from onceflow.engine.clients import context, makers
+from onceflow.engine.clients import client_factories, context
 from onceflow.engine.delivery import outbox_applier
-from onceflow.engine.runtime import succession_watch
+from onceflow.engine.runtime import upgrade_watcher
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.kafka.errors import classify
 from onceflow.sinks import SQLite
@@ -24,8 +24,8 @@ DENIED = classify(KafkaError(KafkaError.TOPIC_AUTHORIZATION_FAILED))
 def app(tmp_path, monkeypatch):
     monkeypatch.setattr(outbox_applier, "OUTBOX_MEASURE_S", 0.005)
     monkeypatch.setattr(outbox_applier, "PARTICIPANT_RETRY_S", 0.001)
-    monkeypatch.setattr(succession_watch, "LOOK_S", 0.005)
-    monkeypatch.setattr(makers, "TAKEOVER_RETRY_S", 0.001)
+    monkeypatch.setattr(upgrade_watcher, "LOOK_S", 0.005)
+    monkeypatch.setattr(client_factories, "TAKEOVER_RETRY_S", 0.001)
     monkeypatch.setattr(context, "DENIAL_S_MAX", 3600)
     app = onceflow.App("shop", topic_partitions=1)
     counts = app.GlobalTable("counts", default=int)

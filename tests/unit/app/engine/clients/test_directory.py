@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from onceflow.decisions.known_topics import KnownTopic
-from onceflow.decisions.marker import KeptPosition, recall
-from onceflow.engine.clients.positions import (
+from onceflow.decisions.commit.marker import KeptPosition, recall
+from onceflow.decisions.topic_identity import KnownTopic
+from onceflow.engine.clients.offset_backup import (
     Directory,
     WorkerPlace,
     fold_positions,

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from onceflow.engine.clients.positions import Positions
+from onceflow.engine.clients.offset_backup import Positions
 
 
 @pytest.mark.parametrize(("stable_offset", "expected"), [(3, {"early": 1}), (9, {"role": 2})])

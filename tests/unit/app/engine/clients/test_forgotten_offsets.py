@@ -13,12 +13,12 @@ from dataclasses import replace
 import pytest
 
 import onceflow
-from harness.commands_in_memory import reset
-from harness.sqlite_participant import SqliteParticipant
-from onceflow.engine.clients import positions
+from harness.commands.in_memory import reset
+from harness.sinks.sqlite_participant import SqliteParticipant
+from onceflow.engine.clients import offset_backup
 from onceflow.engine.delivery import branch_resolution
 from onceflow.ids import Partition
-from onceflow.operate.reset import ResetWish, StartAt, Tables
+from onceflow.operate.reset.planning import ResetWish, StartAt, Tables
 from onceflow.sinks import SQLite
 from onceflow.testing import TopologyDriver, WorkerFailed
 from onceflow.testing.memory_clients import Entry, MemoryAdmin
@@ -161,7 +161,7 @@ async def test_who_was_killed_while_records_flowed_is_not_started_on_a_guess(
 
 
 async def test_who_was_killed_at_rest_goes_on_where_it_was(tmp_path, monkeypatch):
-    monkeypatch.setattr(positions, "POSITIONS_LOOK_S", 0.0)
+    monkeypatch.setattr(offset_backup, "POSITIONS_LOOK_S", 0.0)
     world = World(tmp_path)
     async with world.start() as driver:
         await feed(driver, b"a", b"a")
@@ -247,7 +247,7 @@ async def test_offsets_are_committed_again_before_they_grow_old(tmp_path, monkey
         before = world.log.committed(Partition("words", 0))
         await driver._end_epoch()
         assert world.log.committed(Partition("words", 0)) == before
-        monkeypatch.setattr(positions, "OFFSETS_RENEWED_S", -1.0)
+        monkeypatch.setattr(offset_backup, "OFFSETS_RENEWED_S", -1.0)
         await driver._end_epoch()
         after = world.log.committed(Partition("words", 0))
     assert (after.offset, after.metadata != before.metadata) == (before.offset, True)

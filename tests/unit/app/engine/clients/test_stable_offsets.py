@@ -7,8 +7,8 @@ import time
 import pytest
 
 import onceflow
-from onceflow.decisions.marker import Marker
-from onceflow.engine.clients.clients import read_by_owner
+from onceflow.decisions.commit.marker import Marker
+from onceflow.engine.clients.kafka_clients import read_by_owner
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.ids import CommitEpoch, Incarnation, Partition
 from onceflow.kafka.offsets import Committed, Pending, Stability

@@ -15,12 +15,12 @@ from faust.web.exceptions import WebError
 
 import onceflow
 from harness.awaiting import until
-from harness.table_driver import SOURCE, make_app
-from onceflow.decisions import epoch_effects as fx
-from onceflow.decisions import epoch_events as ev
-from onceflow.decisions.failures import Ending
+from harness.driver.table_driver import SOURCE, make_app
+from onceflow.decisions.commit import effects as fx
+from onceflow.decisions.commit import events as ev
+from onceflow.decisions.error_policy import Ending
 from onceflow.engine.adapter.router import NotRouted
-from onceflow.engine.records import sender as sender_module
+from onceflow.engine.output import sender as sender_module
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.engine.stores.task import Task
 from onceflow.errors import ConfigError

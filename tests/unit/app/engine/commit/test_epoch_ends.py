@@ -8,13 +8,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from harness.table_driver import TableDriver, make_app
-from onceflow.decisions import epoch_effects as fx
-from onceflow.decisions import epoch_events as ev
-from onceflow.decisions.commit_epoch import CommitEpochs, EpochState
-from onceflow.decisions.failures import FailureOptions, FailurePolicy
+from harness.driver.table_driver import TableDriver, make_app
+from onceflow.decisions.commit import effects as fx
+from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit.state_machine import CommitEpochs, EpochState
+from onceflow.decisions.error_policy import FailureOptions, FailurePolicy
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.stores.seal import SealedRows, seal
+from onceflow.engine.stores.epoch_seal import SealedRows, seal
 from onceflow.errors import OutsideRecord, TransactionAborted
 from onceflow.ids import Incarnation, Offset, Partition
 from onceflow.kafka.errors import ProducerFull

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from harness.table_driver import SOURCE, TableDriver, make_app
-from onceflow.decisions import epoch_events as ev
+from harness.driver.table_driver import SOURCE, TableDriver, make_app
+from onceflow.decisions.commit import events as ev
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.ids import Partition
 from onceflow.kafka.records import Run

@@ -10,7 +10,7 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
-from harness.rebalancing import Rebalancing
+from harness.driver.rebalancing import Rebalancing
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.ids import Partition, TaskId
 from onceflow.testing import TopologyDriver

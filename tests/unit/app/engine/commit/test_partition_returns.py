@@ -6,9 +6,9 @@ import asyncio
 import threading
 
 from harness.awaiting import until
-from harness.sink_apps import feed, new_app
-from onceflow.decisions import epoch_events as ev
-from onceflow.decisions.commit_epoch import EpochState
+from harness.sinks.small_apps import feed, new_app
+from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit.state_machine import EpochState
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.ids import Partition
 from onceflow.kafka.membership import Assignment

@@ -6,10 +6,10 @@ import asyncio
 import threading
 
 from harness.awaiting import until
-from harness.sink_apps import copy_into, new_app
-from harness.sqlite_participant import SqliteParticipant, committed_rows
-from onceflow.decisions import epoch_events as ev
-from onceflow.decisions.commit_epoch import EpochState
+from harness.sinks.small_apps import copy_into, new_app
+from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows
+from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit.state_machine import EpochState
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import ParticipantUnavailable
 from onceflow.ids import Partition

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from harness.sink_apps import new_app
-from harness.sqlite_participant import SqliteParticipant, committed_rows
+from harness.sinks.small_apps import new_app
+from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows
 from onceflow.testing import TopologyDriver
 
 

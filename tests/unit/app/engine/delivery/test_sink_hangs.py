@@ -6,10 +6,10 @@ import asyncio
 import threading
 
 from harness.awaiting import until
-from harness.sink_apps import copy_into, new_app
-from harness.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
-from onceflow.decisions import epoch_events as ev
-from onceflow.decisions.marker import Handover, parse
+from harness.sinks.small_apps import copy_into, new_app
+from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
+from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit.marker import Handover, parse
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver

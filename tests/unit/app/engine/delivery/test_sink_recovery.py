@@ -8,14 +8,14 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 import onceflow
-from harness.coordinator_group import CLUSTER, coordinator_group, reaching
-from harness.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
+from harness.consensus.single_node_coordinator import CLUSTER, coordinator_group, reaching
+from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
 from onceflow.coordinator.client import CoordinatorClient
-from onceflow.coordinator.vocabulary import Begun, ChangeResult, Decision, Leased, Told, TxnStanding
-from onceflow.decisions import branches as bs
-from onceflow.decisions import takeover as td
-from onceflow.decisions.epoch_effects import BeginTakeover
-from onceflow.decisions.marker import Handover, Marker
+from onceflow.coordinator.messages import Begun, ChangeResult, Decision, Leased, Told, TxnStanding
+from onceflow.decisions.commit import branch_recovery as bs
+from onceflow.decisions.commit import takeover as td
+from onceflow.decisions.commit.effects import BeginTakeover
+from onceflow.decisions.commit.marker import Handover, Marker
 from onceflow.engine.delivery import branch_resolution
 from onceflow.engine.delivery.branch_resolution import close_abandoned, scan_branches
 from onceflow.engine.delivery.participants import Participants

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from harness.sink_apps import copy_into, new_app
-from harness.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
-from onceflow.decisions.marker import Handover, parse
+from harness.sinks.small_apps import copy_into, new_app
+from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
+from onceflow.decisions.commit.marker import Handover, parse
 from onceflow.engine.delivery import branch_resolution
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import ParticipantUnavailable

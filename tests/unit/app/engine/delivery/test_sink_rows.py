@@ -10,17 +10,17 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
-from harness.sink_apps import copy_into, feed, new_app, rows_of, sample
-from harness.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
-from onceflow.decisions import failures
-from onceflow.decisions.commit_epoch import EpochState
-from onceflow.engine.clients.succession import Succession
+from harness.sinks.small_apps import copy_into, feed, new_app, rows_of, sample
+from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
+from onceflow.decisions import error_policy
+from onceflow.decisions.commit.state_machine import EpochState
+from onceflow.engine.clients.upgrade_role import Succession
 from onceflow.engine.delivery import branch_resolution
 from onceflow.engine.delivery.participants import EpochRows
 from onceflow.engine.delivery.two_phase import HeldPartitions
-from onceflow.engine.records.engine_loop import EngineLoop
-from onceflow.engine.records.input import Inputs
-from onceflow.engine.records.reader import Blamed, HandedOut, Reader
+from onceflow.engine.execution.engine_loop import EngineLoop
+from onceflow.engine.execution.input_partition import Inputs
+from onceflow.engine.execution.stream_reader import Blamed, HandedOut, Reader
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import (
     ConfigError,
@@ -33,7 +33,7 @@ from onceflow.errors import (
 )
 from onceflow.ids import CommitEpoch, Partition
 from onceflow.limits import PARTICIPANT_ROWS_BYTES_MAX
-from onceflow.observe.events import LogEvent
+from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLine
 from onceflow.sinks.participant import EncodedRows
 from onceflow.testing import TopologyDriver
@@ -464,7 +464,7 @@ async def test_all_rows_of_a_sink_that_takes_none_end_together_after_a_while(tmp
     program = Refusals(path, counts_and_yields, refuse="bad", lasting=True)
     aborted, letters = await program.run(tmp_path, *["bad"] * 100)
     assert letters == [*range(100)]
-    assert aborted == failures.EQUAL_FAILURES + 1
+    assert aborted == error_policy.EQUAL_FAILURES + 1
 
 
 async def test_rows_that_may_be_taken_later_are_tried_again(tmp_path, path):
@@ -478,7 +478,7 @@ async def test_rows_that_may_be_taken_later_are_tried_again(tmp_path, path):
 async def test_an_agent_that_fails_alike_for_long_is_started_again_without_an_attempt(
     tmp_path, path, monkeypatch
 ):
-    monkeypatch.setattr(failures, "EQUAL_FAILURES", 1)
+    monkeypatch.setattr(error_policy, "EQUAL_FAILURES", 1)
     program = Refusals(path, raises)
     aborted, letters = await program.run(tmp_path, "bad", "good", *["bad"] * 20, "good")
     assert letters == [0, *range(2, 22)]

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.sink_apps import copy_into, new_app
-from harness.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
+from harness.sinks.small_apps import copy_into, new_app
+from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import OnceflowError
 from onceflow.testing import TopologyDriver

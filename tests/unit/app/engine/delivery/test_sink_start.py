@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 
 from harness.awaiting import until
-from harness.sink_apps import copy_into, feed, new_app
-from harness.sqlite_participant import SqliteParticipant
-from onceflow.coordinator.vocabulary import Finding
-from onceflow.decisions import branches as bs
-from onceflow.decisions.marker import parse
+from harness.sinks.small_apps import copy_into, feed, new_app
+from harness.sinks.sqlite_participant import SqliteParticipant
+from onceflow.coordinator.messages import Finding
+from onceflow.decisions.commit import branch_recovery as bs
+from onceflow.decisions.commit.marker import parse
 from onceflow.engine.delivery.participants import Participants
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import ConfigError, ParticipantUnavailable

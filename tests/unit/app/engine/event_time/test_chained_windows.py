@@ -10,9 +10,9 @@ from operator import add
 import pytest
 
 import onceflow
-from harness.rebalancing import Rebalancing
-from onceflow.decisions.marker import parse
-from onceflow.engine.runtime import ending
+from harness.driver.rebalancing import Rebalancing
+from onceflow.decisions.commit.marker import parse
+from onceflow.engine.runtime import bounded_run
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
 
@@ -21,8 +21,8 @@ NOON = 1_766_232_000
 
 @pytest.fixture(autouse=True)
 def no_waits(monkeypatch):
-    monkeypatch.setattr(ending, "LOOK_S", 0.001)
-    monkeypatch.setattr(ending, "_FOLLOW_S_MAX", 0.0)
+    monkeypatch.setattr(bounded_run, "LOOK_S", 0.001)
+    monkeypatch.setattr(bounded_run, "_FOLLOW_S_MAX", 0.0)
 
 
 @pytest.fixture

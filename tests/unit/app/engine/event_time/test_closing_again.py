@@ -8,8 +8,8 @@ import pytest
 
 import onceflow
 from onceflow.engine.delivery import branch_resolution
-from onceflow.engine.stores.by_clock import StoredGrace
-from onceflow.engine.stores.seal import SealedRows
+from onceflow.engine.stores.epoch_seal import SealedRows
+from onceflow.engine.stores.expiry import StoredGrace
 from onceflow.kafka.producer import EndOutcome, EndResult
 from onceflow.testing import TopologyDriver, WorkerFailed
 from onceflow.testing.memory_clients import MemoryTransactions

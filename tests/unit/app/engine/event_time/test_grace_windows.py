@@ -11,7 +11,7 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.decisions.marker import parse
+from onceflow.decisions.commit.marker import parse
 from onceflow.engine.clients.context import wall_ms
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.errors import ConfigError

@@ -10,12 +10,12 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
-from onceflow.decisions import epoch_events as ev
-from onceflow.decisions.commit_pace import CommitPace
+from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit.pacing import CommitPace
 from onceflow.engine.commit import epoch_driver
-from onceflow.engine.event_time import closing, due_queues
+from onceflow.engine.event_time import due_queues, window_closing
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.stores import by_clock
+from onceflow.engine.stores import expiry
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 START_S, ORDERS = 1_700_000_000, 50
@@ -324,7 +324,7 @@ async def test_a_slow_agent_does_not_limit_another_to_one_timer_per_call(
 
 
 async def test_windows_that_are_due_close_without_waiting_for_an_interval(tmp_path, monkeypatch):
-    for module in (closing, by_clock):
+    for module in (window_closing, expiry):
         monkeypatch.setattr(module, "EXPIRED_ROWS_PER_EPOCH", 2)
     monkeypatch.setattr(epoch_driver, "_IDLE_S", 3600)
     pace = CommitPace(interval_s=3600, interval_s_max=3600, early_s=0.005)

@@ -102,7 +102,7 @@ async def test_a_key_has_one_row_which_earlier_versions_read(tmp_path, sessions,
 
 
 async def test_a_record_writes_a_few_sessions_of_a_key_that_has_too_many(tmp_path, monkeypatch):
-    monkeypatch.setattr("onceflow.decisions.sessions.ENTRIES_MAX", 64)
+    monkeypatch.setattr("onceflow.decisions.event_time.session_windows.ENTRIES_MAX", 64)
     async with TopologyDriver(make_app(count, grace=100_000), tmp_path) as driver:
         for number in range(2_000):
             await driver.feed("clicks", "ann", key="ann", timestamp=1000.0 + 20 * number)

@@ -10,7 +10,7 @@ import duckdb
 import pytest
 
 import onceflow
-from harness.table_driver import TableDriver, make_app
+from harness.driver.table_driver import TableDriver, make_app
 from onceflow.engine.event_time.sliding_table import SlidingWrapper
 from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver
@@ -181,7 +181,7 @@ async def test_an_error_leaves_the_key_as_it_was(tmp_path):
     sums = app.Table("sums", default=int).sliding(10, merge=merge)
     driver = TableDriver(app, tmp_path).open()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("onceflow.decisions.sliding.VALUES_MAX", 2)
+        patch.setattr("onceflow.decisions.event_time.sliding_windows.VALUES_MAX", 2)
         with driver.record(timestamp=1):
             sums["a"] += 1
         with driver.record(timestamp=2):

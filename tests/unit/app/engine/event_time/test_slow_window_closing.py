@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 import onceflow
-from harness.table_driver import TableDriver, make_app
-from onceflow.engine.event_time.timed_partition import TimedPartition
+from harness.driver.table_driver import TableDriver, make_app
+from onceflow.engine.event_time.timer_partition import TimedPartition
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.ids import Partition
 from onceflow.limits import CLOSING_S_MAX

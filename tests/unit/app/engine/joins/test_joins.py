@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 
 import onceflow
-from onceflow.decisions.joins import JoinKind
+from onceflow.decisions.joins.stream_join import JoinKind
 from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver, WorkerFailed
 
@@ -326,7 +326,7 @@ async def test_what_waits_is_in_the_store_and_not_in_memory(tmp_path):
 
 async def test_a_large_record_has_a_row_of_its_own(tmp_path, monkeypatch):
     """Small ones of its key wait as well, and all together would be more than Kafka takes."""
-    monkeypatch.setattr("onceflow.engine.joins.join_partition._BYTES_KEPT", 0)
+    monkeypatch.setattr("onceflow.engine.joins.join_buffer._BYTES_KEPT", 0)
     async with TopologyDriver(make_app(), tmp_path) as driver:
         for n in range(150):
             size = 990_000 if n in {60, 61, 140} else 1_000
@@ -341,7 +341,7 @@ async def test_a_large_record_has_a_row_of_its_own(tmp_path, monkeypatch):
 
 
 async def test_rows_that_left_memory_are_found_again_and_go_on(tmp_path, monkeypatch):
-    monkeypatch.setattr("onceflow.engine.joins.join_partition._BYTES_KEPT", 0)
+    monkeypatch.setattr("onceflow.engine.joins.join_buffer._BYTES_KEPT", 0)
     async with TopologyDriver(make_app(how="outer"), tmp_path) as driver:
         for n in range(150):
             await driver.feed("orders", n, key=f"{n % 2}", timestamp=1000.0 + n % 3)

@@ -107,7 +107,7 @@ async def test_an_inner_pair_ends_once_with_the_first_of_its_rows(tmp_path):
 
 
 async def test_what_many_rows_name_changes_for_all_of_them_over_a_kill(tmp_path, monkeypatch):
-    monkeypatch.setattr("onceflow.engine.joins.foreign_join.TOLD_BYTES_MAX", 1_000)
+    monkeypatch.setattr("onceflow.engine.joins.foreign_key_join.TOLD_BYTES_MAX", 1_000)
     monkeypatch.setattr(branch_resolution, "fence", lambda *_: None)  # the dead send nothing
     names = [str(number) for number in range(100)]
     driver = TopologyDriver(make_app(partitions=1), tmp_path)

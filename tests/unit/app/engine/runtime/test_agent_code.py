@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import ModuleType
 
 import onceflow
-from onceflow.engine.records.agent_inspection import Grouping, connections_of, mentioned_by
+from onceflow.engine.topology.agent_inspection import Grouping, connections_of, mentioned_by
 
 parts = ModuleType("parts")
 parts.orders, parts.late = object(), object()

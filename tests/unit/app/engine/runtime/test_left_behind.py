@@ -8,7 +8,7 @@ import pytest
 
 import onceflow
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.runtime.topology import warn_of_left, without_reader
+from onceflow.engine.runtime.topology_description import warn_of_left, without_reader
 from onceflow.testing import TopologyDriver
 
 

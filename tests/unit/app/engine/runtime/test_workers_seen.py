@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from onceflow.engine.runtime.status import crew_of
+from onceflow.engine.runtime.status_collector import crew_of
 from onceflow.ids import Partition
 from onceflow.kafka.admin import ABSENT, Group, Member
-from onceflow.observe.board import WorkerRow
+from onceflow.observe.status_snapshot import WorkerRow
 
 ORDERS = [Partition("orders", number) for number in range(5)]
 LEADER = Partition("shop-__assignor-__leader", 0)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from harness.table_driver import make_app
-from onceflow.engine.stores.stores import DELETE_RETENTION_MS, check_changelogs
+from harness.driver.table_driver import make_app
+from onceflow.engine.stores.store_manager import DELETE_RETENTION_MS, check_changelogs
 
 WEEK_MS = 7 * DELETE_RETENTION_MS
 

@@ -14,8 +14,8 @@ import pydantic
 import pytest
 
 import onceflow
-from onceflow.engine.records.key_identity import canonical, check_whole, key_json
-from onceflow.engine.stores.spellings import equal_keys
+from onceflow.engine.serde.key_identity import canonical, check_whole, key_json
+from onceflow.engine.stores.equal_key_lookup import equal_keys
 from onceflow.errors import SerializationError
 from onceflow.testing import TopologyDriver
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 import onceflow
-from harness.commands_in_memory import Admin, MemoryReader
+from harness.commands.in_memory import Admin, MemoryReader
 from onceflow.engine.stores.key_warnings import misplaced
 from onceflow.ids import Partition
-from onceflow.kafka import changelog
-from onceflow.kafka.examining import TopicFacts
+from onceflow.kafka import changelog_reader
+from onceflow.kafka.broker_probe import TopicFacts
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.records import Run
-from onceflow.operate.check_keys import look_at_keys
-from onceflow.operate.check_rules import Level
+from onceflow.operate.check.key_placement import look_at_keys
+from onceflow.operate.check.rules import Level
 from onceflow.testing import TopologyDriver
 
 KEYS = [f"c{number}" for number in range(20)]
@@ -42,7 +42,9 @@ async def test_a_worker_and_the_check_name_a_key(tmp_path, monkeypatch, caplog, 
     assert ("partitioner=murmur2_random" in caplog.text) is not is_right
 
     log = driver._log
-    monkeypatch.setattr(changelog, "ChangelogReader", lambda _, at, **_how: MemoryReader(log, at))
+    monkeypatch.setattr(
+        changelog_reader, "ChangelogReader", lambda _, at, **_how: MemoryReader(log, at)
+    )
     [found] = await look_at_keys(Admin(log), None, [TopicFacts("orders", False, 2)])
     assert found.level is (Level.OK if is_right else Level.WARNING)
     assert found.subject == ("" if is_right else "orders")

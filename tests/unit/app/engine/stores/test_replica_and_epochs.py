@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from harness.task_stores import BUDGET_BYTES, TRUSTED_FOR_MS
-from onceflow.engine.stores.replica import Replica, ReplicaSpec
+from harness.state.task_stores import BUDGET_BYTES, TRUSTED_FOR_MS
+from onceflow.engine.stores.global_replica import Replica, ReplicaSpec
 from onceflow.ids import Partition
 from onceflow.kafka.records import Run
 from onceflow.state.database import MemoryBudget

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import onceflow
-from harness.table_driver import TableDriver, make_app
+from harness.driver.table_driver import TableDriver, make_app
 from onceflow.testing import TopologyDriver
 
 

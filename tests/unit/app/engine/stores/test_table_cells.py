@@ -9,9 +9,9 @@ import faust
 import orjson
 import pytest
 
-from harness.table_driver import SOURCE, TableDriver, make_app
-from onceflow.engine.records.json_codec import json_of
+from harness.driver.table_driver import SOURCE, TableDriver, make_app
 from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.serde.json_codec import json_of
 from onceflow.errors import (
     ConfigError,
     OutsideRecord,

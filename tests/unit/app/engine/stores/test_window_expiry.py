@@ -1,7 +1,7 @@
 from __future__ import annotations
 
-from onceflow.engine.stores import by_clock
-from onceflow.engine.stores.by_clock import Expiry
+from onceflow.engine.stores import expiry as by_clock
+from onceflow.engine.stores.expiry import Expiry
 
 
 def test_rows_that_were_not_read_yet_are_not_passed_over(monkeypatch):

@@ -9,9 +9,9 @@ import pytest
 
 import onceflow
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.tables.shapes import shape_of
+from onceflow.engine.tables.row_layouts import shape_of
 from onceflow.errors import ConfigError
-from onceflow.operate.stored_rows import StateSource, rows_of
+from onceflow.operate.state.table_reader import StateSource, rows_of
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from harness.table_driver import TableDriver, make_app
-from harness.task_stores import BUDGET_BYTES, TRUSTED_FOR_MS
+from harness.driver.table_driver import TableDriver, make_app
+from harness.state.task_stores import BUDGET_BYTES, TRUSTED_FOR_MS
 from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.stores.replica import Replica
+from onceflow.engine.stores.global_replica import Replica
 from onceflow.ids import Partition
 from onceflow.kafka.records import Run
 from onceflow.state.database import MemoryBudget

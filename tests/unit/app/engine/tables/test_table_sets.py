@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from harness.table_driver import TableDriver, make_app
+from harness.driver.table_driver import TableDriver, make_app
 from onceflow.errors import ConfigError, DeserializationError, OutsideRecord
 from onceflow.state.set_rows import fold_operations, set_prefix
 from onceflow.state.task_store import Changes

@@ -14,7 +14,7 @@ from onceflow.engine.event_time import callbacks
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.engine.tables.timers import Timer
 from onceflow.errors import ConfigError
-from onceflow.state.timed_rows import alarms_before
+from onceflow.state.timer_rows import alarms_before
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 

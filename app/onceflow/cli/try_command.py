@@ -1,0 +1,195 @@
+"""``onceflow try``: runs a program on records from files or the keyboard, without Kafka."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, aclosing
+from io import FileIO
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from onceflow.cli.option_groups import OutputOption
+from onceflow.cli.printing import say
+from onceflow.cli.target import AppPath, runtime_at
+from onceflow.errors import ConfigError
+
+if TYPE_CHECKING:
+    from onceflow.cli.record_output import Shown
+    from onceflow.operate.records.line_encoder import LineForm
+    from onceflow.operate.records.line_parser import Line
+    from onceflow.operate.records.trial_run import Trial
+
+app = typer.Typer()
+
+ROWS_SHOWN = 20
+"""Rows of each table that are shown at the end."""
+
+LINES_MAX = 1_000_000
+"""A larger input belongs on a Kafka: here all records and their results stay in memory."""
+
+_KEYBOARD = "-"
+
+KeyField = Annotated[
+    str | None,
+    typer.Option(
+        "--key",
+        "-k",
+        metavar="FIELD",
+        help="The JSON field that contains the record's key, or a dotted path such as customer.id. "
+        "A number is used as it is written in the line. If the field is missing or null, the "
+        "record has no key.",
+    ),
+]
+KeySeparator = Annotated[
+    str | None,
+    typer.Option(
+        "--key-separator",
+        metavar="TEXT",
+        help="Read each line as KEY, this separator, and VALUE, the format of kcat -K and Kafka's "
+        "console tools. '\\t' is a tab.",
+    ),
+]
+NullText = Annotated[
+    str | None,
+    typer.Option(
+        "--null",
+        metavar="TEXT",
+        help="The only text that stands for a missing key or a tombstone. Default, with "
+        "--key-separator: null, NULL, an empty key, and an empty value if values are JSON.",
+    ),
+]
+HasHeaders = Annotated[
+    bool | None,
+    typer.Option(
+        "--headers/--no-headers",
+        help="Whether a column of headers precedes the key, as kafka-console-consumer prints it "
+        "with print.headers=true. Required only if the lines are ambiguous.",
+        show_default=False,
+    ),
+]
+TimeField = Annotated[
+    str | None,
+    typer.Option(
+        "--time",
+        "-t",
+        metavar="FIELD",
+        help="The JSON field, or dotted path, that contains the record's timestamp: ISO 8601 (UTC "
+        "if it has no time zone), or seconds, milliseconds, microseconds or nanoseconds since "
+        "1970. Default: the current time.",
+    ),
+]
+
+
+@app.command(name="try")
+def try_out(
+    app_path: AppPath,
+    inputs: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[TOPIC=]FILE",
+            help="Input files with one record value per line. Default: standard input, which '-' "
+            "also selects. TOPIC= is required if the application reads several topics.",
+            show_default=False,
+        ),
+    ] = None,
+    *,
+    key: KeyField = None,
+    time: TimeField = None,
+    key_separator: KeySeparator = None,
+    null: NullText = None,
+    has_headers: HasHeaders = None,
+    output: OutputOption = "table",
+) -> None:
+    """Run an application on files or standard input, without Kafka, and show its output and state.
+
+    The command writes nothing to Kafka or to sinks; it prints the rows for
+    sinks instead. At the end of the input, windows close and timers fire.
+    The exit code is 1 if any record failed. See app/docs/testing.md.
+
+    Example: onceflow try shop:app orders.jsonl --key customer
+
+    Example: onceflow try shop:app orders=orders.jsonl payments=payments.jsonl
+    """
+    from onceflow.cli.record_output import Shown
+    from onceflow.observe.logs import configure
+    from onceflow.operate.records.trial_run import Trial
+
+    found = runtime_at(app_path).app
+    configure(level="CRITICAL", stream=sys.stderr)
+    shown = Shown(output)
+    with tempfile.TemporaryDirectory(prefix="onceflow-try-") as directory:
+        form = form_of(key, time, key_separator)._replace(null=null, has_headers=has_headers)
+        trial = Trial(found, Path(directory), form)
+        places = [place_of(each, trial.inputs) for each in inputs or [_KEYBOARD]]
+        asyncio.run(_run(trial, places, shown))
+    raise typer.Exit(int(shown.has_failures))
+
+
+def form_of(key: str | None, time: str | None, separator: str | None) -> LineForm:
+    """Return the form of the lines that these options describe."""
+    from onceflow.operate.records.line_encoder import LineForm
+    from onceflow.operate.records.line_parser import Fields
+
+    if separator is not None and (key is not None or time is not None):
+        raise ConfigError(
+            "--key-separator cannot be combined with --key or --time. No records were processed. "
+            "Use --key-separator if the key precedes the value, or --key and --time to read "
+            "fields of the value."
+        )
+    return LineForm(Fields(key, time), separator and separator.replace("\\t", "\t"))
+
+
+def place_of(text: str, topics: list[str]) -> tuple[str, str]:
+    """Return the topic and the file that an argument names."""
+    topic, equals, file = text.partition("=")
+    if not equals or (topic not in topics and Path(text).exists()):
+        if len(topics) != 1:
+            raise ConfigError(
+                f"{text} does not specify a topic, and the application reads "
+                f"{', '.join(topics) or 'no topic'}. No records were processed. Use TOPIC=FILE, "
+                f"such as {(topics or ['TOPIC'])[0]}={text}."
+            )
+        topic, file = topics[0], text
+    if file != _KEYBOARD and not Path(file).is_file():
+        raise ConfigError(f"There is no file {file}. No records were processed.")
+    return topic, file
+
+
+async def _run(trial: Trial, places: list[tuple[str, str]], shown: Shown) -> None:
+    async with trial:
+        for topic, file in places:
+            await _process(trial, topic, file, shown)
+        await trial.finish()
+        shown.news(trial.news())
+        shown.tables(trial, ROWS_SHOWN)
+
+
+async def _process(trial: Trial, topic: str, file: str, shown: Shown) -> None:
+    async with lines_in(None if file == _KEYBOARD else file, topic) as arrivals:
+        async for lines in arrivals:
+            if lines[-1].number > LINES_MAX:
+                raise ConfigError(
+                    f"{file} has more than {LINES_MAX:,} lines, the limit of 'onceflow try'. Run "
+                    "the application against Kafka instead; 'onceflow dev' starts a local broker."
+                )
+            try:
+                await trial.process(topic, lines)
+            finally:
+                shown.news(trial.news())
+
+
+def lines_in(
+    file: str | None, topic: str
+) -> AbstractAsyncContextManager[AsyncIterator[list[Line]]]:
+    """Return the lines of a file, or of the standard input, for which a person is asked."""
+    from onceflow.operate.records.line_parser import arriving
+
+    if file is None and sys.stdin.isatty():
+        say(f"Type records for {topic}, one per line. Press Ctrl-D to finish.")
+    return aclosing(arriving(lambda: FileIO(file or os.dup(0)), file or "the input"))

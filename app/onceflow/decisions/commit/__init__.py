@@ -1,0 +1,1 @@
+"""The commit protocol and the takeover of partitions, as pure state machines."""

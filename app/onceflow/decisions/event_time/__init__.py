@@ -1,0 +1,1 @@
+"""Event time: watermarks, windows, timers and the order in which they fire."""

@@ -1,0 +1,1 @@
+"""The matching rules of stream-stream and table-table joins."""

@@ -1,0 +1,1 @@
+"""Runs agents on records, and pauses them between two records for a commit."""

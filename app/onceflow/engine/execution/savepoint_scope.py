@@ -1,0 +1,48 @@
+"""Runs an actor so that its records take savepoints (see `undo`) until it next suspends."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Generator
+from functools import partial
+from types import coroutine
+from typing import TYPE_CHECKING, Any
+
+from onceflow.engine.execution.savepoints import Undo
+from onceflow.environment import env
+
+if TYPE_CHECKING:
+    from onceflow.engine.execution.gate import Gate
+
+
+@coroutine
+def with_savepoints(
+    actor: Awaitable[None], gate: Gate, until_s: float
+) -> Generator[Any, Any, None]:
+    """Run an actor whose records take savepoints until ``until_s`` on the monotonic clock."""
+    steps: Any = actor.__await__()
+    resume: Callable[[], Any] = partial(next, steps)
+    while True:
+        try:
+            awaited = resume() if env.monotonic() > until_s else _step(resume, gate)
+        except StopIteration:
+            return
+        try:
+            yield awaited
+            resume = partial(steps.send, None)
+        except GeneratorExit:
+            steps.close()
+            raise
+        except BaseException as error:  # noqa: BLE001 - the actor gets it
+            resume = partial(steps.throw, error)
+
+
+def _step(resume: Callable[[], Any], gate: Gate) -> Any:
+    """Run an actor until it suspends. If it raises, its last record keeps its savepoints."""
+    undo = gate.undo = Undo()
+    try:
+        awaited = resume()
+    finally:
+        gate.undo = None
+        undo.release()
+    undo.keep()
+    return awaited

@@ -1,0 +1,243 @@
+"""A topic that is read: its codecs, its read position, and why a record cannot be decoded."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from operator import attrgetter
+from reprlib import repr as shown
+from typing import Any, cast
+
+from faust import Topic as FaustTopic
+from faust.exceptions import ValueDecodeError
+from faust.models import Record
+from faust.serializers.schemas import Schema
+from faust.types import TP, AppT, Message
+from faust.types.tuples import ConsumerMessage
+
+from onceflow.columns.json_parsing import read_json
+from onceflow.engine.execution.gate import Cursor, gate_of
+from onceflow.engine.serde.json_codec import is_json
+from onceflow.engine.serde.key_codecs import KEY_HEADER, key_in_header
+from onceflow.engine.serde.topic_codecs import Codecs, codecs_of, value_encoder
+from onceflow.engine.serde.typed_codecs import model_reader
+from onceflow.engine.serde.value_encoder import needs_writer, schema_for_sends
+from onceflow.errors import ConfigError
+from onceflow.kafka.records import Run
+
+_OWN = (
+    "loads_value",
+    "loads_key",
+    "dumps_value",
+    "dumps_key",
+    "on_dumps_key_prepare_headers",
+    "on_dumps_value_prepare_headers",
+)
+
+
+def is_stock_schema(schema: Any) -> bool:
+    """Return whether records can be decoded and encoded without calling methods of the schema."""
+    cls = type(schema)
+    return all(getattr(cls, name) is getattr(Schema, name) for name in _OWN)
+
+
+def message_of(app: AppT, run: Run, index: int) -> Message:
+    """Return Faust's message object of one record of a run."""
+    headers = run.headers[index] if run.headers is not None else ()
+    message = ConsumerMessage(
+        run.topic,
+        run.number,
+        run.offsets[index],
+        run.event_times[index] / 1000.0,
+        0,
+        cast("Any", [each for each in headers if each[0] != KEY_HEADER] if headers else []),
+        run.keys[index],
+        run.values[index],
+        None,
+        tp=TP(run.topic, run.number),
+        generation_id=app.consumer_generation_id,
+    )
+    message.tracked = True
+    return message
+
+
+class Messages:
+    """The records of a run as messages; each is made when it is requested."""
+
+    __slots__ = ("_app", "_run")
+
+    def __init__(self, app: AppT, run: Run) -> None:
+        self._app = app
+        self._run = run
+
+    def __len__(self) -> int:
+        return len(self._run)
+
+    def __getitem__(self, index: int) -> Message:
+        return message_of(self._app, self._run, index)
+
+
+_values_of: Callable[[Run], list[bytes | None]] = attrgetter("values")
+
+
+class Subscription(FaustTopic):
+    """A Faust topic whose records arrive in batches. Its streams share one `Cursor`."""
+
+    _cursor: Cursor | None = None
+
+    def __init__(self, app: AppT, **options: Any) -> None:
+        super().__init__(app, **options)
+        self._codecs: Codecs | None = None
+        self.is_stock = is_stock_schema(self.schema)
+
+    def _compile_decode(self) -> None:
+        """Compile nothing: streams decode whole batches, without Faust's decoder of messages."""
+
+    @property
+    def codecs(self) -> Codecs:
+        """The functions that decode and encode this topic's keys and values."""
+        if self._codecs is None:
+            if not self.is_stock:
+                raise ConfigError(
+                    f"The schema {type(self.schema).__name__} of topic {self} overrides the loads "
+                    "or dumps methods, which need one message object per record. Such a topic "
+                    "supports sends, reading single records and take(), but not batches(), joins "
+                    "or table.follow(). No records were processed. Move the decoding into a codec "
+                    "(faust.Codec) and pass it as value_serializer=."
+                )
+            self._codecs = codecs_of(self.app, self.schema, str(self))
+        return self._codecs
+
+    def reading(self) -> tuple[Callable[[Any], Any], Callable[[Run], Any]]:
+        """Return a function that decodes a value, and one that returns the values of a run."""
+        if self.is_stock:
+            model_reader(self.schema.value_type)  # rejects a type that cannot be decoded
+            return self.codecs.decode_value, _values_of
+        return self._load_value, partial(Messages, self.app)
+
+    def prepare_value(
+        self, value: Any, value_serializer: Any, schema: Any = None, headers: Any = None
+    ) -> tuple[Any, Any]:
+        """Encode a value for a send that does not use `codecs`, with objects in the same form."""
+        if is_stock_schema(schema or self.schema):
+            sent = schema_for_sends(self.app, schema or self.schema, str(self))
+            if needs_writer(sent.value_type):
+                serializer = value_serializer or sent.value_serializer
+                encode = value_encoder(self.app, sent.value_type, serializer, str(self))
+                return encode(value), headers
+        return super().prepare_value(value, value_serializer, schema, headers)
+
+    def _load_value(self, message: Message) -> Any:
+        if message.value is None and self.schema.allow_empty:
+            return None
+        return self.schema.loads_value(self.app, message, loads=self.app.serializers.loads_value)
+
+    def key_of(self, run: Run, index: int) -> Any:
+        if run.headers is not None:
+            for name, header in run.headers[index] or ():
+                key = key_in_header(run.topic, header or b"") if name == KEY_HEADER else None
+                if key is not None:
+                    return key
+        if self.is_stock:
+            return (self._codecs or self.codecs).decode_key(run.keys[index])
+        message = message_of(self.app, run, index)
+        return self.schema.loads_key(self.app, message, loads=self.app.serializers.loads_key)
+
+    @property
+    def cursor(self) -> Cursor:
+        """The read position of this subscription, shared by the actors that iterate it."""
+        if self._cursor is None:
+            gate = gate_of(self.app)
+            self._cursor = Cursor(gate, gate.finished)
+            gate.add(self._cursor)
+        return self._cursor
+
+    @property
+    def is_read(self) -> bool:
+        return self._cursor is not None
+
+    def read_through(self, cursor: Cursor) -> None:
+        """Use ``cursor``, which does not take part in the epochs (reply topics)."""
+        self._cursor = cursor
+
+    async def throw(self, exc: BaseException) -> None:
+        """Raise an exception in the stream that iterates over this topic object.
+
+        Args:
+            exc: The exception to raise.
+        """
+        self._throw(exc)
+
+    def _throw(self, exc: BaseException) -> None:
+        self.cursor.throw(exc)
+
+    def forget_cursor(self) -> None:
+        """Make a new cursor at the next use."""
+        self._cursor = None
+
+    def on_stop_iteration(self) -> None:
+        """Remove the cursor from the epochs when the stream of an isolated partition ends."""
+        if self.active_partitions is not None and self._cursor is not None:
+            gate_of(self.app).discard(self._cursor)
+        super().on_stop_iteration()
+
+
+def explained(channel: Subscription, value: bytes | None, error: Exception) -> Exception:
+    """Return the error with its cause and a remedy, if they are known."""
+    message = (
+        f"the record is a tombstone (it has no value), and {channel} does not accept tombstones. "
+        "Declare the topic with allow_empty=True; the agent then receives None for a tombstone"
+        if value is None
+        else _cause(channel, value, error)
+    )
+    if message is None:
+        return error
+    explanation = ValueDecodeError(message)
+    explanation.__cause__ = error
+    return explanation
+
+
+def _cause(channel: Subscription, value: bytes, error: Exception) -> str | None:
+    if isinstance(error.__cause__, KeyError) and b'"__faust"' in value:
+        return (
+            f"the record's __faust field names the class {error.__cause__}, which this application "
+            f"does not define; another program wrote the record. Set value_type= on {channel} to "
+            "your own Record class with the same fields"
+        )
+    if not is_json(channel.schema.value_serializer or channel.app.serializers.value_serializer):
+        return None
+    try:
+        document = read_json(value)
+    except ValueError:
+        if not value.startswith(b"\0"):
+            return None
+        return (
+            "the value is not JSON and begins with a zero byte, as the Schema Registry wire format "
+            f"does. Set value_serializer= on {channel} to a serializer that reads that format. See "
+            "app/docs/schema-registry.md"
+        )
+    model: Any = channel.schema.value_type
+    is_model = isinstance(model, type) and issubclass(model, Record)
+    return _misfit(model, document) if is_model else None
+
+
+def _misfit(model: Any, document: Any) -> str | None:
+    """Return why a document does not fit a model, or None."""
+    name = model.__name__
+    if not isinstance(document, dict):
+        return f"{name} expects a JSON object, but the value is {shown(document)}"
+    if "self" in document:
+        return (
+            "the record has a field 'self', which faust.Record does not support, so it cannot be "
+            f"deserialized as {name}. Declare the topic without value_type=; the agent then "
+            "receives dicts"
+        )
+    needed = [each.input_name for each in model._options.descriptors.values() if each.required]  # noqa: SLF001 - Faust's description of the class
+    missing = [each for each in needed if each not in document]
+    if not missing:
+        return None
+    return (
+        f"the record lacks required fields of {name}: {', '.join(missing)} (its fields: "
+        f"{', '.join(document) or 'none'}). Change {name} to match the record, or give the missing "
+        "fields defaults"
+    )

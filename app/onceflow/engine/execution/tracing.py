@@ -1,0 +1,227 @@
+"""OpenTelemetry spans for the records that agents and ``ahead=`` functions process.
+
+Faust's sensor creates them. Records that are processed together have one span, with links to their
+traces. A span ends with the epoch of its records, because only then is it known whether they are
+processed again. Its end time is that of the work. No error of OpenTelemetry leaves this module.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import defaultdict
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, cast
+
+from faust.types import TP, AppT
+
+from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
+from onceflow.engine.execution.event import RecordEvent, current_record
+from onceflow.engine.execution.sensor_errors import SensorGuard
+from onceflow.environment import env
+from onceflow.safe_text import text_of
+
+if TYPE_CHECKING:
+    from onceflow.engine.execution.gate import Gate
+    from onceflow.engine.execution.stream_reader import Suspected
+    from onceflow.ids import Partition
+
+ABORTED = "the transaction was aborted; its records will be reprocessed"
+
+
+def is_tracing(sensor: Any) -> bool:
+    """Return whether a sensor is Faust's for OpenTelemetry, or derived from it."""
+    return any(cls.__name__ == "OpenTelemetrySensor" for cls in type(sensor).__mro__)
+
+
+@dataclass(slots=True, eq=False)
+class RecordSpan:
+    """The span of one record, or of several that are processed together.
+
+    Fields:
+        span: OpenTelemetry's span; None once it has ended.
+        state: what the sensor returned with the span.
+        outer: OpenTelemetry's context before the span became the current one.
+        offsets: from the first to the last of the records.
+        finished_ns: when the work on the records finished or failed.
+    """
+
+    span: Any
+    state: dict[str, Any]
+    outer: Any
+    offsets: range
+    finished_ns: int | None = None
+    has_failed: bool = False
+
+    def fail(self, error: BaseException) -> None:
+        """Record the error of the records, unless one is recorded already."""
+        from opentelemetry.trace import StatusCode  # noqa: PLC0415 - the sensor has imported it
+
+        if self.span is not None and not self.has_failed:
+            self.has_failed = True
+            self.finish()
+            self.span.set_status(StatusCode.ERROR, text_of(error).reason)
+            self.span.set_attribute("error.type", type(error).__qualname__)
+            self.span.record_exception(error, timestamp=self.finished_ns)
+
+    def finish(self) -> None:
+        """Note the time at which the work finished."""
+        self.finished_ns = self.finished_ns or int(env.time() * 1e9)
+
+    def end(self) -> None:
+        """End the span, which exports it."""
+        span, self.span = self.span, None
+        if span is not None:
+            span.end(self.finished_ns)
+
+    def abort(self) -> None:
+        """End the span as one whose records are processed again."""
+        from opentelemetry.trace import StatusCode  # noqa: PLC0415 - as above
+
+        if self.span is not None and not self.has_failed:
+            self.span.set_status(StatusCode.ERROR, ABORTED)
+        self.end()
+
+
+class Traces(EndsWithEpoch):
+    """The spans of one application."""
+
+    def __init__(self, sensor: Any, gate: Gate) -> None:
+        self._sensor = sensor
+        self._gate = gate
+        self._guarded = SensorGuard(sensor).call
+        self._spans: defaultdict[tuple[str, Partition], list[RecordSpan]] = defaultdict(list)
+        """The spans of the open epoch by agent and partition, in the order of their start."""
+
+    @classmethod
+    def of(cls, app: AppT, gate: Gate) -> Traces | None:
+        """Return the spans of an application, or None if it has no sensor for them."""
+        found = [each for each in cast("Any", app).sensors if is_tracing(each)]
+        return cls(found[0], gate) if found else None
+
+    def propagate(self, sender: object, headers: list[tuple[str, bytes]], **record: object) -> None:
+        """Add the current trace to the headers of an output record, unless it names its own."""
+        del sender, record
+        self._guarded(_inject, headers)
+
+    def begin(self, stream: Any, events: Sequence[RecordEvent]) -> RecordSpan | None:
+        """Start the span of records that an agent processes together, and make it current."""
+        begun = self._guarded(self._start, stream, events)
+        if begun is not None:
+            self._spans[events[0].channel.cursor.owner, events[0].batch.partition].append(begun)
+        return begun
+
+    def _start(self, source: Any, events: Sequence[RecordEvent]) -> RecordSpan | None:
+        from opentelemetry import context  # noqa: PLC0415 - the sensor has imported it
+
+        first, outer = events[0], context.get_current()
+        at = TP(*first.batch.partition), first.offset
+        state: dict[str, Any] = self._sensor.on_stream_event_in(*at, source, first) or {}
+        if "span" not in state:
+            return None
+        # The sensor would end the span too early, and detach its token in whichever task closes the
+        # stream. OpenTelemetry accepts a token only in the task that attached it.
+        state.pop("token", None)
+        begun = RecordSpan(state.pop("span"), state, outer, range(at[1], events[-1].offset + 1))
+        if len(events) > 1:
+            self._guarded(_link, begun.span, events)
+        return begun
+
+    def failed(self, suspected: Suspected, error: BaseException) -> None:
+        """Record an error in the spans of the records that it is attributed to."""
+        blamed = suspected.blamed
+        if suspected.stamp is not self._gate.stamp:
+            return
+        for each in reversed(self._spans.get((suspected.agent, blamed.partition), ())):
+            if each.offsets.stop <= blamed.offset:
+                break
+            if each.offsets.start < blamed.end_offset:
+                self._guarded(each.fail, error)
+
+    def end(self, stream: Any, event: RecordEvent, begun: RecordSpan, *, is_done: bool) -> None:
+        """Leave a span; it ends with the epoch, or now if its records were not finished."""
+        self._leave(stream, event, begun)
+        if not is_done and isinstance(error := sys.exception(), Exception):
+            self._guarded(begun.fail, error)  # a processor of the stream raised
+        if not is_done or event.batch.stamp is not self._gate.stamp:
+            self._guarded(begun.abort)
+
+    def _leave(self, source: Any, event: RecordEvent, begun: RecordSpan) -> None:
+        from opentelemetry import context  # noqa: PLC0415 - the sensor has imported it
+
+        begun.finish()
+        at = TP(*event.batch.partition), event.offset
+        self._guarded(self._sensor.on_stream_event_out, *at, source, event, begun.state)
+        self._guarded(context.attach, begun.outer)
+
+    @contextmanager
+    def call(self, topic: Any, events: Sequence[RecordEvent]) -> Generator[None]:
+        """Trace one call of an ``ahead=`` function."""
+        begun = self._guarded(self._start, topic, events)
+        if begun is None:
+            yield
+            return
+        self._guarded(begun.span.update_name, f"{events[0].batch.partition.topic} ahead")
+        try:
+            yield
+        finally:
+            if (error := sys.exception()) is not None:
+                self._guarded(begun.fail, error)
+            self._leave(topic, events[0], begun)
+            self._guarded(begun.end)
+
+    def committed(self, ended: EpochEnded) -> None:
+        """End the spans of the epoch."""
+        del ended
+        for each in self._take_finished():
+            self._guarded(each.end)
+
+    def aborted(self, ended: EpochEnded) -> None:
+        """End the spans of the epoch as aborted ones."""
+        del ended
+        for each in self._take_finished():
+            self._guarded(each.abort)
+
+    def _take_finished(self) -> list[RecordSpan]:
+        """Return the spans whose work has finished; an agent may still be inside the others."""
+        spans, self._spans = self._spans, defaultdict(list)
+        finished: list[RecordSpan] = []
+        for key, of_key in spans.items():
+            for each in of_key:
+                (self._spans[key] if each.finished_ns is None else finished).append(each)
+        return finished
+
+
+def _headers_of(event: RecordEvent) -> Sequence[tuple[str, bytes | None]]:
+    """Return all headers of a record, including several of one name."""
+    headers = event.batch.run.headers
+    return () if headers is None else headers[event.index] or ()
+
+
+def _inject(headers: list[tuple[str, bytes]]) -> None:
+    from opentelemetry import propagate  # noqa: PLC0415 - the sensor has imported it
+
+    found: dict[str, str] = {}
+    propagate.inject(found)
+    cause = current_record()
+    inherited = () if cause is None else _headers_of(cause)
+    own = [each for each in headers if each[0] not in found or tuple(each) not in inherited]
+    known = {name for name, _ in own}
+    headers[:] = own + [(name, text.encode()) for name, text in found.items() if name not in known]
+
+
+def _link(span: Any, events: Sequence[RecordEvent]) -> None:
+    from opentelemetry import propagate, trace  # noqa: PLC0415 - the sensor has imported it
+
+    span.set_attribute("messaging.batch.message_count", len(events))
+    for event in events:
+        # Of several headers with one name the first counts, as it does for the span's parent.
+        texts = {
+            name: value.decode(errors="replace")
+            for name, value in reversed(_headers_of(event))
+            if value is not None
+        }
+        context = trace.get_current_span(propagate.extract(texts)).get_span_context()
+        if context.is_valid:
+            span.add_link(context)

@@ -1,0 +1,1 @@
+"""Error handling: retries, the search for poison pills, and the dead-letter queue."""

@@ -1,0 +1,1 @@
+"""Queues polled records per partition, and decides when their agents get them."""

@@ -1,0 +1,1 @@
+"""Sends records, inside the open transaction or with a later one."""

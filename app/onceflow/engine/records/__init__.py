@@ -1,1 +1,0 @@
-"""Records that come in, records that are sent, and records that fail."""

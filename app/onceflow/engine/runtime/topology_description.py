@@ -1,0 +1,501 @@
+"""Describes the topics, agents, tables and sinks of an imported application, without Kafka."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any
+
+from onceflow.engine.clients.context import DeclaredJoin
+from onceflow.engine.clients.offset_backup import POSITIONS_PLAN
+from onceflow.engine.clients.topic_creation import (
+    DEAD_LETTERS,
+    OUTBOX_CONFIG,
+    PAIRS_SUFFIX,
+    REPARTITION_CONFIG,
+    REPARTITION_SUFFIX,
+    ROWS_SUFFIX,
+    TopicPlan,
+    outbox_topic,
+)
+from onceflow.engine.commit.replay_checkpointer import LAG, moments_plan
+from onceflow.engine.tables.versioned_table import VersionedTable
+from onceflow.ids import LEADER_SUFFIX
+from onceflow.kafka.offsets import Stability
+from onceflow.limits import ADMIN_ATTEMPT_S
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+from onceflow.state.restore import KeyLayout
+
+if TYPE_CHECKING:
+    from onceflow.columns.aggregate_spec import AggregateSpec
+    from onceflow.engine.runtime.wiring import Parts
+    from onceflow.errors import NameRefused
+
+log = EventLogger(__name__)
+
+
+class TopicRole(StrEnum):
+    """The purpose of a topic. If it has several roles, the first one in this order counts."""
+
+    CHANGELOG = "changelog"
+    REPARTITION = "repartition"
+    OUTBOX = "outbox"
+    DEAD_LETTER = "dead_letter"
+    POSITIONS = "positions"
+    """The application's positions, in case Kafka deletes the group's offsets."""
+    MOMENTS = "moments"
+    """What leads back to each moment, with the setting ``keep_past``."""
+    LEADER = "leader"
+    """Faust's leader topic: the worker with its only partition is the leader."""
+    REPLAYED = "replayed"
+    """Lists the replayed dead letters; used by commands, not by workers."""
+    SOURCE = "source"
+    OUTPUT = "output"
+    NAMED = "named"
+    """Declared by the application, but no agent is known to read or write it."""
+
+
+OWN_ROLES = frozenset(
+    {
+        TopicRole.CHANGELOG,
+        TopicRole.REPARTITION,
+        TopicRole.OUTBOX,
+        TopicRole.DEAD_LETTER,
+        TopicRole.POSITIONS,
+        TopicRole.MOMENTS,
+        TopicRole.LEADER,
+        TopicRole.REPLAYED,
+    }
+)
+"""Roles of internal topics, which belong to the application alone."""
+
+
+class EdgeKind(StrEnum):
+    """Kind of a connection between two parts."""
+
+    READS = "reads"
+    SENDS = "sends"
+    USES = "uses"
+    LOGS = "logs"
+    YIELDS = "yields"
+    REPARTITIONS = "repartitions"
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Edge:
+    """A connection in the direction of the records; both ends are written ``kind:name``."""
+
+    start: str
+    end: str
+    kind: EdgeKind
+
+
+@dataclass(frozen=True, slots=True)
+class TopicNode:
+    """A topic, with the settings for creating it if it is missing."""
+
+    name: str
+    roles: tuple[TopicRole, ...]
+    partitions: int
+    replication_factor: int
+    config: Mapping[str, str]
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the topic belongs to the application alone."""
+        return self.roles[0] in OWN_ROLES
+
+
+@dataclass(frozen=True, slots=True)
+class AgentNode:
+    """An agent; ``concurrency`` is its number of actors, ``on_error`` its failure policy."""
+
+    name: str
+    concurrency: int
+    on_error: str
+
+
+@dataclass(frozen=True, slots=True)
+class WindowShape:
+    """The windows of a table, deleted ``expires_s`` after their end; None: never."""
+
+    size_s: float
+    step_s: float
+    expires_s: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class TableNode:
+    """A table or a columnar aggregate.
+
+    Attributes:
+        kind: name of its class, such as ``Table``.
+        changelog: name of the changelog topic.
+        partitions: partition count of the changelog.
+        is_log_of_operations: whether the changelog holds operations, as for sets, instead of
+            values; it must not be compacted then.
+        follows: topics whose latest values it keeps.
+        history_s: how long it keeps earlier values; None if it keeps none.
+    """
+
+    name: str
+    kind: str
+    changelog: str
+    partitions: int
+    is_log_of_operations: bool
+    windows: WindowShape | None
+    follows: tuple[str, ...] = ()
+    history_s: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SinkNode:
+    """A sink; ``kind`` is the name of its class, ``delivery`` is ``two_phase`` or ``outbox``.
+
+    People know it by ``label``, such as its table, and by the ``system`` with the database.
+    """
+
+    name: str
+    kind: str
+    delivery: str
+    label: str
+    system: str
+
+    @property
+    def called(self) -> str:
+        """What people call it, such as ``totals (PostgreSQL shop)``."""
+        return f"{self.label} ({self.system})"
+
+
+@dataclass(frozen=True, slots=True)
+class Topology:
+    """The parts of an application, sorted by name."""
+
+    app: str
+    topics: tuple[TopicNode, ...]
+    agents: tuple[AgentNode, ...]
+    tables: tuple[TableNode, ...]
+    sinks: tuple[SinkNode, ...]
+    edges: tuple[Edge, ...]
+    notes: tuple[str, ...]
+    joins: tuple[DeclaredJoin, ...] = ()
+
+    @property
+    def joined(self) -> Mapping[str, str]:
+        """The node ``join:name`` of each part of a join."""
+        parts = {part: f"join:{join.name}" for join in self.joins for part in join.parts}
+        logs = (edge for edge in self.edges if edge.kind is EdgeKind.LOGS and edge.start in parts)
+        return {**parts, **{edge.end: parts[edge.start] for edge in logs}}
+
+    def folded(self) -> Topology:
+        """Return the topology as users see it: with each join as one node."""
+        joined = self.joined
+        ways = [
+            Edge(joined.get(edge.start, edge.start), joined.get(edge.end, edge.end), edge.kind)
+            for edge in self.edges
+        ]
+        return replace(
+            self,
+            topics=tuple([each for each in self.topics if f"topic:{each.name}" not in joined]),
+            agents=tuple([each for each in self.agents if f"agent:{each.name}" not in joined]),
+            tables=tuple([each for each in self.tables if f"table:{each.name}" not in joined]),
+            edges=tuple(sorted({edge for edge in ways if edge.start != edge.end})),
+        )
+
+    @property
+    def read_topics(self) -> frozenset[str]:
+        """Names of the topics whose offsets the application commits."""
+        return frozenset(
+            edge.start.partition(":")[2] for edge in self.edges if edge.kind is EdgeKind.READS
+        )
+
+    def sources_of(self, table: TableNode) -> frozenset[str]:
+        """Return the names of the topics read by agents that use the table."""
+        users = {edge.start for edge in self.edges if edge.end == f"table:{table.name}"}
+        return frozenset(
+            edge.start.partition(":")[2]
+            for edge in self.edges
+            if edge.kind is EdgeKind.READS and edge.end in users
+        )
+
+
+def reached(starts: Iterable[str], edges: Collection[Edge]) -> frozenset[str]:
+    """Return the nodes (``kind:name``) that can be reached by these edges, with the starts."""
+    found, waiting = set[str](), [*starts]
+    while waiting:
+        node = waiting.pop()
+        if node not in found:
+            found.add(node)
+            waiting += [edge.end for edge in edges if edge.start == node]
+    return frozenset(found)
+
+
+def topology_of(runtime: Parts) -> Topology:
+    return _Collector(runtime).result()
+
+
+def stream_topics(runtime: Parts, agent: Any) -> dict[str, int | None]:
+    """Return the topics of an agent's ``group_by`` calls, with their declared partition counts."""
+    app_id = f"{runtime.app.conf.id}-" if runtime.has_twin else ""
+    return {
+        ("" if agent.channel.has_prefix else f"{app_id}{agent.name}-")
+        + f"{source}-{grouping.name}{REPARTITION_SUFFIX}": grouping.partitions
+        for grouping in agent.mentioned.groupings
+        for source in runtime.graph.connections(agent).reads
+    }
+
+
+_OPERATIONS = frozenset({KeyLayout.SETS, KeyLayout.WINDOWED_SETS})
+
+
+class _Collector:
+    """Collects the parts of one application."""
+
+    def __init__(self, runtime: Parts) -> None:
+        self._runtime = runtime
+        self._app: Any = runtime.app
+        self._sources = runtime.sources()
+        self._roles: dict[str, set[TopicRole]] = {}
+        self._plans: dict[str, TopicPlan] = {}
+        self._edges: set[Edge] = set()
+        self._notes: list[str] = []
+        self._sinks: dict[str, SinkNode] = {}
+
+    def result(self) -> Topology:
+        sources = self._runtime.graph.sources_of_tables()
+        self._runtime.declarations.follow_tables(self._sources, sources)
+        tables = [self._table(source) for source in self._sources]
+        agents = [self._agent(agent) for agent in self._app.agents.values()]
+        self._outboxes()
+        dead_letters = self._runtime.dead_letter_topic
+        self._topic(dead_letters, TopicRole.DEAD_LETTER, DEAD_LETTERS)
+        self._topic(self._runtime.positions.topic, TopicRole.POSITIONS, POSITIONS_PLAN)
+        if keep_ms := self._runtime.settings.keep_past_ms:
+            self._topic(self._runtime.moments.topic, TopicRole.MOMENTS, moments_plan(keep_ms))
+        if not self._app.conf.topic_disable_leader:
+            leader_topic = f"{self._app.conf.id}{LEADER_SUFFIX}"
+            self._topic(leader_topic, TopicRole.LEADER, TopicPlan(1, None, {}, is_internal=True))
+        for name in self._runtime.repartition_topics:
+            self._topic(name, TopicRole.REPARTITION)
+        for join in self._runtime.table_joins:
+            for table in (join.left, join.right):
+                self._edges.add(Edge(f"table:{table.name}", f"topic:{join.pairs}", EdgeKind.SENDS))
+        for name, plan in self._runtime.declarations.plans.items():
+            self._plans.setdefault(name, plan)
+            self._roles.setdefault(name, {TopicRole.NAMED})
+        return Topology(
+            self._app.conf.id,
+            tuple(self._node(name) for name in sorted(self._roles)),
+            tuple(sorted(agents, key=lambda each: each.name)),
+            tuple(sorted(tables, key=lambda each: each.name)),
+            tuple(self._sinks[name] for name in sorted(self._sinks)),
+            tuple(sorted(self._edges)),
+            tuple(self._notes),
+            tuple(sorted(self._runtime.joins)),
+        )
+
+    def _topic(self, name: str, role: TopicRole, plan: TopicPlan | None = None) -> str:
+        self._roles.setdefault(name, set()).add(role)
+        if plan is not None:
+            self._plans[name] = plan
+        return f"topic:{name}"
+
+    def _node(self, name: str) -> TopicNode:
+        plan = self._plans.get(name) or self._runtime.declarations.plans.get(name)
+        roles, config = self._roles[name], dict(plan.config) if plan else {}
+        keep_ms = self._runtime.settings.keep_past_ms
+        if (
+            keep_ms
+            and TopicRole.CHANGELOG in roles
+            and "compact" in config.get("cleanup.policy", "")
+        ):
+            config[LAG] = str(max(keep_ms, int(config.get(LAG, 0))))
+        return TopicNode(
+            name,
+            tuple(role for role in TopicRole if role in roles),
+            (plan and plan.partitions) or self._runtime.declarations.partitions(name),
+            self._runtime.declarations.replication_factor(plan.replicas if plan else None),
+            config,
+        )
+
+    def _table(self, source: Any) -> TableNode:
+        changelog = str(source.changelog_topic_name)
+        end = self._topic(changelog, TopicRole.CHANGELOG)
+        self._edges.add(Edge(f"table:{source.name}", end, EdgeKind.LOGS))
+        is_aggregate = source in self._runtime.aggregates
+        for name in self._runtime.graph.sent_by(source):
+            start = f"table:{source.name}"
+            self._edges.add(Edge(start, self._topic(name, TopicRole.OUTPUT), EdgeKind.SENDS))
+        return TableNode(
+            str(source.name),
+            type(source).__name__,
+            changelog,
+            source.partition_count,
+            source.layout in _OPERATIONS,
+            _windows_of_aggregate(source.spec) if is_aggregate else _windows_of(source),
+            () if is_aggregate else tuple(sorted(source.followed)),
+            source.history.grace_ms / 1000 if isinstance(source, VersionedTable) else None,
+        )
+
+    def _agent(self, agent: Any) -> AgentNode:
+        node = f"agent:{agent.name}"
+        connections = self._runtime.graph.connections(agent)
+        for name in connections.reads:
+            self._edges.add(Edge(self._topic(name, TopicRole.SOURCE), node, EdgeKind.READS))
+        for sink in (*agent.participants, *agent.outbox_sinks):
+            delivery = "two_phase" if sink in agent.participants else "outbox"
+            kind = type(sink).__name__
+            label, system = sink.label or sink.name, sink.system or kind
+            self._sinks[sink.name] = SinkNode(sink.name, kind, delivery, label, system)
+            self._edges.add(Edge(node, f"sink:{sink.name}", EdgeKind.YIELDS))
+        for table in connections.tables:
+            self._edges.add(Edge(node, f"table:{table.name}", EdgeKind.USES))
+        for name in connections.sends:
+            self._edges.add(Edge(node, self._topic(name, TopicRole.OUTPUT), EdgeKind.SENDS))
+        self._repartitions(node, agent)
+        return AgentNode(
+            str(agent.name),
+            int(agent.concurrency or 1),
+            (agent.policy or self._runtime.settings.on_error).value,
+        )
+
+    def _repartitions(self, node: str, agent: Any) -> None:
+        """Add the repartition topics of an agent's ``group_by`` calls."""
+        if agent.mentioned.has_unknown_groups:
+            self._notes.append(
+                f"agent {agent.name}: the name of a group_by() repartition topic is known only at "
+                "run time"
+            )
+        for name, partitions in stream_topics(self._runtime, agent).items():
+            plan = TopicPlan(partitions, None, REPARTITION_CONFIG, is_internal=True)
+            topic = self._topic(name, TopicRole.REPARTITION, plan)
+            self._edges.add(Edge(node, topic, EdgeKind.REPARTITIONS))
+            self._edges.add(Edge(topic, node, EdgeKind.READS))
+
+    def _outboxes(self) -> None:
+        """Add the topics between agents and their outbox sinks."""
+        for sink in [each for each in self._sinks.values() if each.delivery == "outbox"]:
+            agents = {edge.start for edge in self._edges if edge.end == f"sink:{sink.name}"}
+            counts = [
+                self._node(edge.start.partition(":")[2]).partitions
+                for edge in self._edges
+                if edge.kind is EdgeKind.READS and edge.end in agents
+            ]
+            plan = TopicPlan(max(counts), None, OUTBOX_CONFIG, is_internal=True)
+            name = outbox_topic(self._app.conf.id, sink.name)
+            topic = self._topic(name, TopicRole.OUTBOX, plan)
+            for agent in agents:
+                self._edges.add(Edge(agent, topic, EdgeKind.SENDS))
+            self._edges.add(Edge(topic, f"sink:{sink.name}", EdgeKind.YIELDS))
+
+
+def _windows_of_aggregate(spec: AggregateSpec) -> WindowShape | None:
+    if spec.gap_ms is not None:
+        return None  # as of a table with sessions
+    kept_ms = spec.expires_ms if spec.grace_ms is None else spec.grace_ms
+    expires_s = None if kept_ms is None else kept_ms / 1000
+    return WindowShape(spec.size_ms / 1000, spec.step_ms / 1000, expires_s)
+
+
+def _windows_of(table: Any) -> WindowShape | None:
+    window = table.window
+    if window is None:
+        return None
+    kept_s = window.expires if table.grace is None else table.grace.grace_ms / 1000
+    expires_s = None if kept_s is None else float(kept_s)
+    return WindowShape(float(window.size), float(window.step), expires_s)
+
+
+async def warn_of_left(runtime: Parts) -> None:
+    """Log the topics within the application that have unread records, and no reader.
+
+    `group_by()` and joins send records through topics that are named after them and their agents.
+    An agent without a topic has one of its own name. If such a name was changed or removed, the
+    records that an earlier program sent there stay unread.
+    """
+    clients, own = runtime.clients, f"{runtime.app.conf.id}-"
+    others = {
+        partition
+        for partition in await clients.admin.partitions()
+        if partition.topic not in runtime.partition_counts and is_within(partition.topic, own)
+    }
+    if not others:
+        return
+    # Topics of other applications have no offset of this group.
+    committed = await clients.read_offsets(others, Stability.LATEST)
+    positions = {each: int(at.offset) for each, at in committed.items() if at.offset is not None}
+    if not positions:
+        return
+    ends = await clients.admin.last_stable_offsets(positions)
+    behind = {each: at for each, at in positions.items() if at < ends[each]}
+    # Perhaps only the control records that end transactions are left.
+    find = clients.makers.next_timestamps
+    waiting = await asyncio.to_thread(find, clients.config, behind, ADMIN_ATTEMPT_S)
+    left: Counter[str] = Counter()
+    for partition, next_ms in waiting.items():
+        if next_ms is not None:
+            left[partition.topic] += ends[partition] - behind[partition]
+    for topic, records in sorted(left.items()):
+        log.warning(
+            LogEvent.RECORDS_LEFT_BEHIND,
+            topic=topic,
+            records_at_most=records,
+            meaning="an earlier version of the application read this topic for an agent, "
+            "group_by() or join that has been removed or renamed; the remaining records are not "
+            "processed",
+            action="restore the previous name (for a group_by(), also the name of its agent), or "
+            "read the topic with an agent. See app/docs/deploying-changes.md",
+        )
+
+
+def is_within(topic: str, own: str) -> bool:
+    """Return whether a topic may lie between parts of an application."""
+    if topic.endswith(REPARTITION_SUFFIX):
+        return True
+    # The names of agents begin with their module.
+    is_between = topic.endswith((PAIRS_SUFFIX, ROWS_SUFFIX))
+    return topic.startswith(own) and (is_between or "." in topic[len(own) :])
+
+
+def without_reader(runtime: Parts, topics: Iterable[str]) -> frozenset[str]:
+    """Return those of the topics that lie within an application, and that no part of it reads."""
+    topology, own = topology_of(runtime), f"{runtime.app.conf.id}-"
+    if topology.notes:  # some topics are known only when agents run
+        return frozenset()
+    return frozenset([each for each in topics if is_within(each, own)]) - topology.read_topics
+
+
+def standing_still(runtime: Parts, impossible: Mapping[str, NameRefused]) -> frozenset[str]:
+    """Return the topics of agents that stand still, because a topic that they need cannot exist.
+
+    Raises:
+        NameRefused: tables or joins need it as well, or follow those topics.
+    """
+    edges, unread = topology_of(runtime).folded().edges, frozenset[str]()
+    for name, error in impossible.items():
+        node = f"topic:{name}"
+        users = {edge.start for edge in edges if edge.end == node}
+        users |= {edge.end for edge in edges if edge.start == node}
+        topics = frozenset(
+            edge.start.partition(":")[2]
+            for edge in edges
+            if edge.kind is EdgeKind.READS and edge.end in users
+        )
+        is_for_agents = all(user.startswith("agent:") for user in users)
+        if not is_for_agents or topics & runtime.followed:
+            raise error
+        log.error(
+            LogEvent.TOPIC_MISSING,
+            topic=name,
+            error=str(error),
+            unread=sorted(topics),
+            meaning="the agents that need this topic are stalled, as are all other agents that "
+            "read their input topics",
+            action="give the topic a different name, and start again",
+        )
+        unread |= topics
+    return unread

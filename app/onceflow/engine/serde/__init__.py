@@ -1,0 +1,1 @@
+"""Serialization of record keys, record values and table entries."""

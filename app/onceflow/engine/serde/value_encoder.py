@@ -1,0 +1,345 @@
+"""Encodes the values of topics that are declared with a class, a container or a union.
+
+Other programs get the public form of an object, as from Faust. If the application itself reads the
+topic with such a type, it gets all fields, and a value that would arrive changed is rejected.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from functools import lru_cache, partial
+from typing import Any, NamedTuple, cast
+
+from faust.exceptions import ValueDecodeError
+from faust.types import AppT, ModelT, SchemaT, TopicT
+
+from onceflow.columns.external_form import ExternalForm, Fields, Syntax, has_objects
+from onceflow.columns.model_decoding import is_declared
+from onceflow.columns.type_inspection import (
+    CLASSES_CACHED_MAX,
+    attributes_of,
+    class_of,
+    fields_of,
+    has_fields,
+    is_attrs,
+    is_faust_model,
+    is_pydantic_model,
+    is_pydantic_v1,
+    is_union,
+    types_in,
+)
+from onceflow.engine.clients.context import context_of
+from onceflow.engine.serde.json_codec import begins_with_json, in_form, is_json, write_json
+from onceflow.engine.serde.typed_codecs import is_model_type, model_reader
+from onceflow.errors import SerializationError
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+
+log = EventLogger(__name__)
+
+_JSON_SCALARS = (str, int, float, bool)
+_JSON_VALUES = (*_JSON_SCALARS, dict, list)
+
+
+def needs_writer(kind: Any) -> bool:
+    """Return whether a type says what is inside its values, unlike a bare ``dict``."""
+    return is_model_type(kind) and is_declared(kind)
+
+
+def topics_read(app: AppT) -> Iterator[Any]:
+    """Yield the topics of agents, which are known before they run, and of running streams."""
+    for topic in (*[agent.channel for agent in app.agents.values()], *app.topics):
+        if hasattr(topic, "given"):  # the inputs of a join
+            yield from cast("Any", topic).given.values()
+        elif isinstance(topic, TopicT):
+            yield topic
+
+
+def schema_as_read(app: AppT, topic: str) -> SchemaT | None:
+    """Return the schema with which the application reads a topic into a declared type."""
+    schemas = (each.schema for each in topics_read(app) if topic in each.topics)
+    return next((each for each in schemas if needs_writer(each.value_type)), None)
+
+
+def schema_for_sends(app: AppT, schema: SchemaT, topic: str) -> SchemaT:
+    """Return the schema that encodes values: for a topic given only by name, the declared one."""
+    if schema.value_type is not None or schema.value_serializer:
+        return schema
+    described = context_of(app).described.get(topic)
+    found = schema_as_read(app, topic) or (described.schema if described else schema)
+    return found if needs_writer(found.value_type) else schema
+
+
+class _Reader(NamedTuple):
+    """How the application reads a topic.
+
+    Fields:
+        classes: the classes with fields and the secrets in the declared type.
+        has_untyped: whether the type has places, such as ``Any``, that take JSON as it is.
+    """
+
+    kind: Any
+    classes: tuple[type[Any], ...]
+    has_untyped: bool
+
+    @classmethod
+    def of(cls, kind: Any) -> _Reader:
+        classes = map(class_of, types_in(kind, has_fields))
+        has_untyped = any(map(_is_untyped, types_in(kind, is_faust_model)))
+        checked = (each for each in classes if has_fields(each) or _is_secret(each))
+        return cls(kind, tuple(checked), has_untyped)
+
+
+def _is_secret(kind: Any) -> bool:
+    return isinstance(kind, type) and hasattr(kind, "get_secret_value")
+
+
+def _is_untyped(kind: Any) -> bool:
+    if is_pydantic_model(kind):
+        return kind.model_config.get("extra") == "allow"
+    return kind in (Any, object, dict, list, tuple, set, frozenset) or is_faust_model(kind)
+
+
+class ValueWriter:
+    """Encodes the values of one topic.
+
+    Args:
+        app: the application.
+        topic: the topic's name.
+        serializer: the topic's codec; None for the default.
+        decoder_of: returns the decoder of this codec for a type.
+    """
+
+    def __init__(
+        self,
+        app: AppT,
+        topic: str,
+        serializer: Any,
+        decoder_of: Callable[[Any], Callable[[bytes | None], Any]],
+    ) -> None:
+        self._app = app
+        self._topic = topic
+        self._serializer = serializer or app.serializers.value_serializer
+        self._is_json = is_json(self._serializer)
+        self._needs_json = begins_with_json(self._serializer)
+        self._decoder_of = decoder_of
+        self._decode: Callable[[bytes | None], Any] | None = None
+        self._reader: _Reader | None = None
+        self._readers_seen = -1
+
+    def encode(self, value: Any) -> bytes | None:
+        """Return the bytes of a value.
+
+        Raises:
+            SerializationError: the application would read another value from the topic.
+            TypeError: a part of the value cannot be encoded.
+        """
+        if value is None or isinstance(value, (bytes, ModelT)):
+            return self._dumps(value)
+        reader = self._own_reader()
+        if reader is None:
+            dropped: set[str] = set()
+            encoded = self._written(value, ExternalForm(Fields.PUBLIC, Syntax.JSON, dropped))
+            if dropped:
+                self._warn(dropped)
+            return encoded
+        encoded = self._written(value, _WHOLE)
+        if reader.classes and _has_instance(value, reader.classes):
+            decode = self._decode = self._decode or self._decoder_of(reader.kind)
+            self._check(reader, value, lambda: decode(encoded))
+        return encoded
+
+    def checked(self, encode: Callable[[Any], bytes | None], value: Any) -> bytes | None:
+        """Return the bytes that a Schema Registry format writes; raises as `encode`."""
+        reader = self._own_reader()
+        if reader is not None and _has_instance(value, reader.classes):
+            model = cast("Any", model_reader(reader.kind))
+            self._check(reader, value, lambda: model.made(_WHOLE_NATIVE(value)))
+        return encode(value)
+
+    def _dumps(self, value: Any) -> bytes | None:
+        return self._app.serializers.dumps_value(None, value, serializer=self._serializer)
+
+    def _written(self, value: Any, form: ExternalForm) -> bytes | None:
+        if self._is_json:
+            members = value if value.__class__ in _JSON_VALUES else form(value)
+            return write_json(members, partial(in_form, form))
+        if self._needs_json:
+            return self._dumps(form(value))
+        try:
+            return self._dumps(value)  # The codec may know the class, as pickle does.
+        except TypeError:
+            if not has_objects(value):
+                raise
+        return self._dumps(form(value))
+
+    def _own_reader(self) -> _Reader | None:
+        app = self._app
+        if self._reader is None and self._readers_seen != len(app.agents) + len(app.topics):
+            self._readers_seen = len(app.agents) + len(app.topics)
+            schema = schema_as_read(app, self._topic)
+            self._reader = None if schema is None else _Reader.of(schema.value_type)
+        return self._reader
+
+    def _check(self, reader: _Reader, sent: Any, read: Callable[[], Any]) -> None:
+        try:
+            place = _difference(reader, sent, read(), type(sent).__name__)
+            problem = None if place is None else f"{place} would arrive with another value"
+        except (ValueDecodeError, ValueError) as error:
+            # pydantic's messages go on to quote the input, which may be confidential.
+            problem = f"it could not be deserialized ({str(error).partition(' [type=')[0]})"
+        if problem is not None:
+            refused = SerializationError(
+                f"This application reads {self._topic} itself, and a {type(sent).__name__} does "
+                f"not survive serialization: {problem}. Nothing was sent. Typical causes are "
+                "serialization_alias, exclude=True, SecretStr, private attributes, a subclass of "
+                "the declared class, and validators or converters that change their own result. "
+                "Declare the topic with a class that reads what it writes, or send a dict or bytes."
+            )
+            refused.is_lasting = True
+            raise refused
+
+    def _warn(self, dropped: set[str]) -> None:
+        warned = context_of(self._app).unpublished.setdefault(self._topic, set())
+        if not dropped <= warned:
+            log.warning(
+                LogEvent.PRIVATE_FIELDS_OMITTED,
+                topic=self._topic,
+                fields=sorted(dropped - warned),
+                meaning="fields whose names begin with an underscore are not published",
+                action="to publish them, rename them or send dataclasses.asdict(value)",
+            )
+            warned.update(dropped)
+
+
+_WHOLE = ExternalForm(Fields.ALL)
+_WHOLE_NATIVE = ExternalForm(Fields.ALL, Syntax.NATIVE)
+
+
+def _has_instance(value: Any, classes: tuple[type[Any], ...]) -> bool:
+    """Return whether a value is or contains an object of the declared classes."""
+    if isinstance(value, classes):
+        return True
+    if isinstance(value, Mapping):
+        value = [*cast("Mapping[Any, Any]", value).values()]
+    is_listed = isinstance(value, list | tuple | set | frozenset | deque)
+    return is_listed and any(_has_instance(each, classes) for each in cast("list[Any]", value))
+
+
+def _difference(
+    reader: _Reader, sent: Any, got: Any, place: str, *, is_declared_json: bool = False
+) -> str | None:
+    """Return the first place where a decoded value differs from the value that was sent.
+
+    Three conversions are no difference, because the declared type asks for them: a JSON value that
+    becomes its field's type, a value in an untyped place that arrives in its JSON form, and one
+    such as a `UUID` in a field that is declared with JSON's types (``is_declared_json``).
+    """
+    if sent.__class__ in _JSON_SCALARS and sent == got:
+        return None
+    parts = _parts(sent, got)
+    if parts is not None:
+        of_json, unread = _json_fields(sent.__class__), _unread_fields(sent.__class__)
+        found = (
+            f"{place}.{at}"
+            if at in unread and one != other and _json_of(one) != _json_of(other)
+            else _difference(
+                reader,
+                one,
+                other,
+                f"{place}.{at}",
+                is_declared_json=is_declared_json or at in of_json,
+            )
+            for at, one, other in parts
+        )
+        return next(filter(None, found), None) or _lost_private(sent, got, place)
+    if sent == got:
+        return None
+    is_same_class = sent.__class__ is got.__class__
+    has_secret = hasattr(sent, "get_secret_value")
+    is_converted = sent.__class__ in _JSON_VALUES or (is_declared_json and not has_secret)
+    if is_converted and not is_same_class and got is not None:
+        return None
+    is_untyped = is_same_class or (reader.has_untyped and got.__class__ in _JSON_VALUES)
+    is_same = is_untyped and not has_secret and _json_of(sent) == _json_of(got)
+    return None if is_same else place
+
+
+def _json_of(value: Any) -> bytes:
+    try:
+        return write_json(_WHOLE(value))
+    except TypeError:
+        return repr(value).encode()  # An excluded field may hold any object.
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def _unread_fields(cls: Any) -> frozenset[str]:
+    """Return the fields that pydantic omits, or writes under another name than it reads.
+
+    Such a field may arrive with its default, which must not be taken for a conversion.
+    """
+    if not hasattr(cls, "__pydantic_fields__"):
+        return frozenset()
+    return frozenset(
+        name
+        for name, field in cls.__pydantic_fields__.items()
+        if field.exclude or field.serialization_alias != field.validation_alias
+    )
+
+
+def _lost_private(sent: Any, got: Any, place: str) -> str | None:
+    """Return a private attribute of a pydantic model that was set, and arrives as its default.
+
+    Those that a factory or the class's own code fills in belong to each object, and may differ.
+    """
+    if not hasattr(sent, "__pydantic_private__") or not sent.__pydantic_private__:
+        return None
+    arrived: Mapping[str, Any] = got.__pydantic_private__ or {}
+    for name, value in sent.__pydantic_private__.items():
+        declared = sent.__private_attributes__.get(name)
+        if declared is None or declared.default_factory or value.__class__.__eq__ is object.__eq__:
+            continue
+        if arrived.get(name, declared.default) == declared.default != value:
+            return f"{place}.{name}"
+    return None
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def _json_fields(cls: Any) -> frozenset[str]:
+    """Return the fields with only JSON's types, of a class that does not validate its objects."""
+    if not has_fields(cls) or is_pydantic_model(cls) or is_pydantic_v1(cls):
+        return frozenset()
+    try:
+        fields = fields_of(cls)
+    except NameError:
+        return frozenset()
+    return frozenset(field.attribute for field in fields if _is_json_type(field.annotation))
+
+
+def _is_json_type(kind: Any) -> bool:
+    parts = (each for each in types_in(kind, has_fields) if not is_union(each))
+    return all(class_of(each) in (*_JSON_VALUES, type(None)) for each in parts)
+
+
+def _parts(sent: Any, got: Any) -> list[tuple[Any, Any, Any]] | None:
+    """Return the corresponding parts of two values of one shape, each pair with its name."""
+    if isinstance(sent, list | tuple | deque) and isinstance(got, list | tuple | deque):
+        sent, got = (dict(enumerate(cast("list[Any]", each))) for each in (sent, got))
+    elif sent.__class__ is got.__class__ and (attributes := attributes_of(sent)) is not None:
+        others = attributes_of(got) or {}
+        ignored = _not_compared(sent.__class__)
+        return [(n, v, others.get(n)) for n, v in attributes.items() if n not in ignored]
+    if not (isinstance(sent, dict) and isinstance(got, dict)):
+        return None
+    ours, theirs = cast("dict[Any, Any]", sent), cast("dict[Any, Any]", got)
+    if ours.keys() != theirs.keys():
+        return None
+    return [(name, each, theirs[name]) for name, each in ours.items()]
+
+
+def _not_compared(cls: Any) -> list[str]:
+    if dataclasses.is_dataclass(cls):
+        return [field.name for field in dataclasses.fields(cls) if not field.compare]
+    return [field.name for field in cls.__attrs_attrs__ if not field.eq] if is_attrs(cls) else []

@@ -1,0 +1,63 @@
+"""Reads of a table in ``ahead=`` and ``time=`` functions, which run before the agents.
+
+Such a function sees committed state. That is right for reference data that other records maintain.
+It is wrong if the function's own records write the table: the result would lack the writes of the
+preceding records, and depend on where commits fall.
+"""
+
+from __future__ import annotations
+
+from onceflow.engine.execution.event import AheadEvent, TimingEvent
+from onceflow.errors import ConfigError
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+
+log = EventLogger(__name__)
+
+
+class AheadReads:
+    """The topics for whose records one table is read ahead, and those that write it."""
+
+    def __init__(self, table: str) -> None:
+        self._table = table
+        self._reading: set[str] = set()
+        self._writing: set[str] = set()
+
+    def read(self, event: AheadEvent) -> None:
+        """Admit a read by the function that was called for an event, or raise `ConfigError`."""
+        if isinstance(event, TimingEvent):
+            raise ConfigError(
+                f"The time= function reads table {self._table}, which is not allowed: a record's "
+                "event time would depend on when it is read, and could change after a crash. "
+                "Compute the time from the record alone, or have an agent read the table and send "
+                "the record on with timestamp=."
+            )
+        topic = event.batch.partition.topic
+        if topic in self._writing:
+            raise self._stale(topic)
+        if topic not in self._reading:
+            self._reading.add(topic)
+            log.warning(
+                LogEvent.TABLE_READ_AHEAD,
+                table=self._table,
+                topic=topic,
+                meaning="the ahead= function sees only the committed entries that this worker has",
+                action="unless it is a global table of reference data, read it in the agent or "
+                "with lookup()",
+            )
+
+    def written(self, topic: str) -> None:
+        """Admit the writes for records of a topic, or raise `ConfigError`."""
+        self._writing.add(topic)
+        if topic in self._reading:
+            raise self._stale(topic)
+
+    def _stale(self, topic: str) -> ConfigError:
+        return ConfigError(
+            f"The ahead= function reads table {self._table} for records of {topic}, and these "
+            "records also write that table. The function runs before the preceding records are "
+            "processed, so it would see stale state. The current transaction was not committed. "
+            "Read the table in the agent. If the function needs the value, have one agent send it "
+            "with the record to another topic, and use the function on that topic. If a stale "
+            f"value is acceptable, as for a cache, use: await {self._table}.lookup(key)."
+        )

@@ -1,0 +1,1 @@
+"""The dataflow graph of an application, inferred from the code of its agents."""

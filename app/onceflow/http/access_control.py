@@ -1,0 +1,250 @@
+"""Protects the status server: allowed addresses, TLS, and a token.
+
+Loopback is open, because users of the machine can read the process anyway. Any other address needs
+TLS and a token, or the setting that allows it without them. The token is accepted as a bearer token
+(Prometheus) or as the password of HTTP's basic scheme under any name (browsers), and is compared in
+constant time. Probes of health stay open: orchestrators cannot show a token, and the probes reveal
+nothing but states.
+
+A browser on the machine runs other people's websites. Without a token loopback is therefore
+answered only under names that no website can have.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import hmac
+import ipaddress
+import re
+import socket
+import ssl
+from dataclasses import dataclass, field
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from onceflow.errors import ConfigError
+from onceflow.limits import HTTP_TOKEN_CHARS_MIN
+from onceflow.settings import HttpExposure
+from onceflow_consensus.text_decoding import EncodingError, text_of
+
+ROWS_PATH = "/state/"
+"""How the paths of questions about rows begin."""
+
+OPEN_PATHS = frozenset({"/health/live", "/health/ready", "/health/active"})
+"""Paths that are answered without a token."""
+
+CHALLENGE = 'Basic realm="onceflow", charset="UTF-8", Bearer realm="onceflow"'
+"""The logins that a refusal asks for, as ``WWW-Authenticate``."""
+
+ROWS_REFUSAL = (
+    "Interactive queries require their own token, sent as 'Authorization: Bearer TOKEN'. The "
+    "operator of this worker configures it with http_state_token_file.\n"
+)
+"""The text of a refusal for rows."""
+
+REFUSAL = (
+    "Authentication required. Send the status server's token as 'Authorization: Bearer TOKEN', or "
+    "as the basic-auth password with any user name. The operator of this process configures it "
+    "with http_token or http_token_file.\n"
+)
+"""The text of a refusal."""
+
+MISDIRECTED = (
+    "Host header rejected. The status server listens on loopback without a token, so it accepts "
+    "only localhost, an IP address or this machine's name; this prevents DNS rebinding attacks. "
+    "Request localhost, make your proxy send 'Host: localhost', or set http_token_file.\n"
+)
+"""The answer to a request for another host."""
+
+_PORT = re.compile(r":\d*$")
+
+_CONTAINER_NAMES = frozenset({"host.docker.internal", "host.containers.internal"})
+"""Names that containers have for their host. Nobody can register names in .internal."""
+
+
+@dataclass(frozen=True, slots=True)
+class Protection:
+    """How the status server is protected; by default not at all, which is enough for loopback."""
+
+    token: str = field(default="", repr=False)
+    tls_cert: Path | None = None
+    tls_key: Path | None = None
+    exposure: HttpExposure = HttpExposure.REFUSE
+    rows_token: str = field(default="", repr=False)
+
+    @classmethod
+    def of(
+        cls,
+        *,
+        token: str | None,
+        token_file: str | None,
+        tls_cert: str | None,
+        tls_key: str | None,
+        exposure: HttpExposure,
+        state_token_file: str | None = None,
+    ) -> Protection:
+        """Read the protection from the settings ``http_token`` and so on."""
+        if token and token_file:
+            raise ConfigError(
+                "http_token and http_token_file are both set. Nothing was started. Remove one of "
+                "them."
+            )
+        if (tls_cert is None) != (tls_key is None):
+            raise ConfigError(
+                "Only one of http_tls_cert and http_tls_key is set. Nothing was started. Set both "
+                "or neither."
+            )
+        found = read_token(token_file, "http_token_file") if token_file else token or ""
+        _check_token(found)
+        rows_token = read_token(state_token_file, "http_state_token_file")
+        if rows_token and rows_token == found:
+            raise ConfigError(
+                "http_state_token_file contains the same token as the status page. Nothing was "
+                "started. Use a separate token, so that access to monitoring does not grant "
+                "access to table data. Generate one with: openssl rand -hex 32"
+            )
+        return cls(
+            found,
+            None if tls_cert is None else Path(tls_cert),
+            None if tls_key is None else Path(tls_key),
+            exposure,
+            rows_token,
+        )
+
+    def check(self, host: str) -> None:
+        """Refuse an address beyond this machine that is not protected."""
+        if is_loopback(host) or self.exposure is HttpExposure.ALLOW:
+            return
+        if self.token and self.tls_cert is not None:
+            return
+        lacking = " and ".join(
+            what
+            for what, is_there in (
+                ("TLS (http_tls_cert, http_tls_key)", self.tls_cert is not None),
+                ("a token (http_token_file)", bool(self.token)),
+            )
+            if not is_there
+        )
+        raise ConfigError(
+            f"The status server would listen on {host}, which is not a loopback address, without "
+            f"{lacking}. Anyone who can reach it could read topic names, errors and worker "
+            "status. Nothing was started and no records were processed. Add the missing settings, "
+            "or listen on 127.0.0.1. If the network already restricts access, set "
+            "http_exposure=allow (ONCEFLOW_HTTP_EXPOSURE=allow, or --http-exposure allow for a "
+            "coordinator node). See app/docs/security.md."
+        )
+
+    def shows_token(self, url: str) -> bool:
+        """Return whether other machines would send the token for rows in clear to this URL."""
+        parts = urlsplit(url)
+        is_clear = parts.scheme == "http" and not is_loopback(parts.hostname or "")
+        return bool(self.rows_token) and is_clear and self.exposure is not HttpExposure.ALLOW
+
+    def context(self) -> ssl.SSLContext | None:
+        """Return the TLS settings of the listener; None if it has no TLS."""
+        if self.tls_cert is None or self.tls_key is None:
+            return None
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        try:
+            context.load_cert_chain(self.tls_cert, self.tls_key, _refuse_encrypted)
+        except OSError as error:  # ssl.SSLError is one
+            raise ConfigError(
+                f"The TLS files of the status server, {self.tls_cert} and {self.tls_key}, cannot "
+                f"be used ({error}). Nothing was started. Check that they are readable PEM files "
+                "in UTF-8 and that the key matches the certificate (http_tls_cert, http_tls_key)."
+            ) from error
+        return context
+
+    def _token_for(self, path: str) -> str:
+        return self.rows_token if path.startswith(ROWS_PATH) else self.token
+
+    def admits(self, path: str, authorization: str) -> bool:
+        """Return whether a request may be answered."""
+        token = self._token_for(path)
+        if not token or path in OPEN_PATHS:
+            return True
+        shown = shown_token(authorization).encode("utf-8", "surrogateescape")
+        return hmac.compare_digest(shown, token.encode())
+
+    def is_misdirected(self, address: str, host: str, path: str = "/") -> bool:
+        """Return whether a request may come from a website whose name leads to this machine.
+
+        A browser lets a site read answers under the site's own name (DNS rebinding). No site knows
+        the token, and beyond loopback this machine may have any name.
+        """
+        return is_loopback(address) and not self._token_for(path) and not is_local_name(host)
+
+
+def shown_token(authorization: str) -> str:
+    """Return the token in an ``Authorization`` header, empty if there is none."""
+    scheme, _, value = authorization.strip().partition(" ")
+    value = value.strip()
+    if scheme.lower() == "bearer":
+        return value
+    if scheme.lower() != "basic":
+        return ""
+    try:
+        decoded = base64.b64decode(value, validate=True).decode()
+    except (binascii.Error, UnicodeDecodeError):
+        return ""
+    return decoded.partition(":")[2]
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether only this machine can connect to an address; of names only to localhost."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def is_local_name(host: str) -> bool:
+    """Return whether a ``Host`` header has a name that no website can have.
+
+    Addresses are such names, because DNS redirects none; no top-level domain is a number. Other
+    programs than browsers may omit the header.
+    """
+    name = _PORT.sub("", host).rstrip(".").lower()
+    top = name.rpartition(".")[2]
+    is_address = host.startswith("[") or top.isdigit()
+    ours = {"", socket.gethostname().lower(), *_CONTAINER_NAMES}
+    return is_address or top == "localhost" or name in ours
+
+
+def _refuse_encrypted() -> str:
+    """Replace OpenSSL's question for a password, for which a service would wait for ever."""
+    raise ConfigError(
+        "The private key of the status server (http_tls_key) is encrypted, which is not "
+        "supported. Nothing was started. Decrypt it with: openssl pkey -in KEY -out NEW_KEY"
+    )
+
+
+def read_token(path: str | None, setting: str) -> str:
+    """Return the token in a file; empty if there is no file."""
+    if path is None:
+        return ""
+    try:
+        token = text_of(Path(path).read_bytes()).strip()
+    except (OSError, EncodingError) as error:
+        raise ConfigError(
+            f"The token file {path} ({setting}) cannot be read ({error}). Nothing was started. "
+            "Check the path, the file's content and its permissions."
+        ) from error
+    if not token:
+        raise ConfigError(
+            f"The token file {path} ({setting}) is empty. Nothing was started. Generate a token "
+            "for it with: openssl rand -hex 32"
+        )
+    _check_token(token)
+    return token
+
+
+def _check_token(token: str) -> None:
+    if token and (len(token) < HTTP_TOKEN_CHARS_MIN or not token.isascii()):
+        raise ConfigError(
+            f"The token of the status server must be ASCII and at least {HTTP_TOKEN_CHARS_MIN} "
+            "characters long, so that it cannot be guessed. Nothing was started. Generate one "
+            "with: openssl rand -hex 32"
+        )

@@ -1,0 +1,1 @@
+"""``onceflow check``: verifies that the workers of an application can start."""

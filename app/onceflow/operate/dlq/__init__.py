@@ -1,0 +1,1 @@
+"""``onceflow dlq``: reads the dead-letter queue and redrives its records."""

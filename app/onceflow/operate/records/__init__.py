@@ -1,0 +1,1 @@
+"""Reads and writes records as text, for ``onceflow topic`` and ``onceflow try``."""

@@ -1,0 +1,166 @@
+"""Splits the lines of ``kafka-console-consumer`` and ``kcat -K`` into the parts of a record.
+
+The console consumer prints these columns, all optional, with one separator: timestamp, partition,
+offset, delivery count, leader epoch, headers, key and value. Nothing is quoted, so a line that has
+two plausible readings is rejected.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Final, NamedTuple
+
+from onceflow.kafka.records import Headers
+from onceflow.operate.records.line_parser import Line, unfit
+
+_NULLS: Final = ("null", "NULL")
+"""How the console consumer and ``kcat -Z`` print a missing key or value."""
+
+_KEY_CHARACTERS_MAX: Final = 1024
+"""How far a line is searched for another end of its key, which bounds the time per line."""
+
+_NO_HEADERS: Final = "NO_HEADERS"
+_HEADER: Final = re.compile(r"[\w.-]+:")
+_NEXT_HEADER: Final = re.compile(r",(?=[\w.-]+:)")
+_JSON_AT: Final = json.JSONDecoder(parse_int=str).raw_decode
+
+
+class ColumnOptions(NamedTuple):
+    """The command line's description of the columns.
+
+    Fields:
+        separator: between the columns; None if lines have no key.
+        null: the only text that stands for a missing key or value; None for the tools' defaults.
+        has_headers: whether a column of headers precedes the key; None if the user did not say.
+    """
+
+    separator: str | None = None
+    null: str | None = None
+    has_headers: bool | None = None
+
+
+class Columns(NamedTuple):
+    """The parts of a line; ``time_s`` is None if it has no timestamp."""
+
+    key: str | None
+    value: str | None
+    time_s: float | None
+    headers: Headers
+
+
+class ColumnReader:
+    """Splits the lines for one topic, whose values may be known to be JSON."""
+
+    def __init__(self, options: ColumnOptions, *, is_json: bool) -> None:
+        self._options = options
+        self._is_json = is_json
+        self._has_headers = options.has_headers
+        self._separator = options.separator or "\t"
+        self._nulls = _NULLS if options.null is None else (options.null,)
+        end = f"(?:{re.escape(self._separator)}|\t)"
+        self._time = re.compile(f"(?:(?:Create|LogAppend)Time:(-?[0-9]+)|NO_TIMESTAMP){end}")
+        self._position = re.compile(
+            "".join(
+                f"(?:{name}:(?:[0-9]+|NOT_PRESENT){end})?"
+                for name in ("Partition", "Offset", "Delivery", "Epoch")
+            )
+        )
+
+    def split(self, line: Line) -> Columns:
+        """Return the parts of a line."""
+        time = self._time.match(line.text)
+        time_s = int(time[1]) / 1000 if time and time[1] and int(time[1]) >= 0 else None
+        text = line.text[time.end() if time else 0 :]
+        rest = self._position.sub("", text, count=1)
+        if self._options.separator is not None and self._separator not in rest:
+            rest = text  # the key only looks like such a column
+        has_position = len(rest) < len(text)
+        headers, rest = self._headers(line, rest)
+        if self._options.separator is None:
+            if len(rest) < len(line.text) and "\t" in rest and not is_json_text(rest):
+                raise unfit(
+                    line,
+                    "has several columns, as kafka-console-consumer prints them",
+                    "Add --key-separator '\\t' if it has a key, and --headers if it has headers",
+                )
+            return Columns(None, None if rest == self._options.null else rest, time_s, headers)
+        key, value = self._key_and_value(line, rest)
+        self._check(line, key, value, has_position=has_position)
+        # Without -Z, kcat prints nothing for a missing key or value. No JSON value is empty.
+        is_default = self._options.null is None
+        is_keyless = key in self._nulls or (is_default and not key)
+        is_tombstone = value in self._nulls or (is_default and not value and self._is_json)
+        return Columns(
+            None if is_keyless else key, None if is_tombstone else value, time_s, headers
+        )
+
+    def _headers(self, line: Line, text: str) -> tuple[Headers, str]:
+        """Return the headers at the start of a text, and the columns after them."""
+        column, found, rest = text.partition(self._separator)
+        if found and column == _NO_HEADERS and self._has_headers is not False:
+            self._has_headers = True
+            return [], rest
+        if not self._has_headers:
+            return [], text
+        if self._separator in {":", ","} or not found or ":" not in column:
+            raise unfit(
+                line,
+                f"does not have a column of headers (NAME:VALUE,... or {_NO_HEADERS})",
+                "Print the records with a --key-separator that headers do not contain, such as a "
+                "tab, or use --no-headers",
+            )
+        pairs = (each.partition(":") for each in _NEXT_HEADER.split(column))
+        return [(name, None if v in self._nulls else v.encode()) for name, _, v in pairs], rest
+
+    def _key_and_value(self, line: Line, text: str) -> tuple[str, str]:
+        """Split at the first separator that is not inside a JSON key."""
+        key_end = _json_end(text) if text.startswith(("{", "[", '"')) else 0
+        at = text.find(self._separator, key_end)
+        if at < 0:
+            raise unfit(
+                line,
+                f"has no {self._separator!r} after its key",
+                "Write each line as KEY, the separator, and VALUE, or correct --key-separator",
+            )
+        return text[:at], text[at + len(self._separator) :]
+
+    def _check(self, line: Line, key: str, value: str, *, has_position: bool) -> None:
+        """Reject a line whose value appears to begin at a later separator."""
+        if self._separator not in value or is_json_text(value):
+            return
+        later = re.finditer(re.escape(self._separator), value[:_KEY_CHARACTERS_MAX])
+        has_later_value = any(self._is_value(value[at.end() :]) for at in later)
+        if self._has_headers is None and _HEADER.match(key) and (has_later_value or has_position):
+            raise unfit(
+                line,
+                f"begins with {key[:40]!r}, which may be its headers or its key",
+                "Add --headers if the lines were printed with print.headers=true, and otherwise "
+                "--no-headers",
+            )
+        is_table = self._separator == "\t" and not self._is_json
+        if has_later_value and not is_table and not value.startswith(("{", "[")):
+            raise unfit(
+                line,
+                f"has {self._separator!r} several times before its value, so its key is ambiguous",
+                "Print the records with a separator that no key contains and pass it as "
+                "--key-separator, or print them with kcat -J",
+            )
+
+    def _is_value(self, text: str) -> bool:
+        """Return whether a text is much more likely a whole value than the end of one."""
+        is_likely = self._is_json or text.startswith(("{", "["))
+        return text in self._nulls or (is_likely and is_json_text(text))
+
+
+def _json_end(text: str) -> int:
+    """Return where the JSON at the start of a text ends; 0 if there is none."""
+    try:
+        return _JSON_AT(text)[1]
+    except (ValueError, RecursionError):
+        return 0
+
+
+def is_json_text(text: str) -> bool:
+    """Return whether a text is one JSON value."""
+    return 0 < _json_end(text.strip()) == len(text.strip())

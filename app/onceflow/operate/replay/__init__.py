@@ -1,0 +1,1 @@
+"""``onceflow replay`` and ``audit``: run an application on its state history."""

@@ -1,0 +1,1 @@
+"""``onceflow rescale``: adds partitions to a stopped application and redistributes its state."""

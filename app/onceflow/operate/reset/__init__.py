@@ -1,0 +1,1 @@
+"""``onceflow reset`` and ``state set``: change the offsets and state of a stopped application."""

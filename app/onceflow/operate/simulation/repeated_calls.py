@@ -1,0 +1,143 @@
+"""Finds HTTP requests that are repeated when a record is reprocessed, without the same key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from functools import partial
+from typing import Final
+from urllib.parse import urlsplit
+
+from onceflow.engine.execution.event import AheadEvent, RecordEvent, suspected
+from onceflow.operate.simulation.call_sites import (
+    Origins,
+    current_event,
+    identity_of,
+    is_callback,
+    line_of,
+)
+from onceflow.operate.simulation.http_stub import HttpRequest, Responder
+from onceflow.operate.simulation.protocol import Origin, StubResponse
+from onceflow.operate.simulation.report import Finding, FindingKind
+
+_SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
+_IDEMPOTENT_METHODS: Final = frozenset({"PUT", "DELETE"})
+"""Repeating these is harmless if the URL is the same (RFC 9110, section 9.2.2)."""
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """The requests that one line of code has made in one attempt to process a record."""
+
+    event: RecordEvent
+    requests: list[HttpRequest] = field(default_factory=list[HttpRequest])
+
+
+class CallLog:
+    """Answers and records the requests of the application.
+
+    Attributes:
+        findings: By line of code, the first harmful repetition.
+        unanswered: The endpoints that got the default response.
+        on_first_call: Called when a line of code makes its first request that has an effect.
+    """
+
+    def __init__(self, responses: Sequence[StubResponse], origins: Origins, seed: int) -> None:
+        self.findings: dict[str | None, Finding] = {}
+        self.unanswered: dict[str | None, str] = {}
+        self.on_first_call: Callable[[], None] | None = None
+        self._responses = responses
+        self._origins = origins
+        self._seed = seed
+        self._attempts: dict[object, list[_Attempt]] = {}
+        self._lines = set[str | None]()
+
+    def connect(self) -> Responder:
+        """Return the responder for a request that the running code is about to make."""
+        frame = self._origins.code.innermost()
+        origin = self._origins.at(frame and line_of(frame))
+        event = current_event()
+        return partial(self._respond, origin, event and self._attempts_of(event, origin))
+
+    def _attempts_of(self, event: RecordEvent, origin: Origin) -> tuple[_Attempt, _Attempt]:
+        """Return the first and the current attempt for the records that are being processed."""
+        if isinstance(event, AheadEvent):
+            records: object = tuple(event.offsets)
+        else:
+            records = None if is_callback(event) else suspected(event).blamed
+        identity = (origin.agent, origin.code, identity_of(event), records)
+        attempts = self._attempts.setdefault(identity, [])
+        current = next((each for each in attempts if each.event is event), None)
+        if current is None:
+            attempts.append(current := _Attempt(event))
+        return attempts[0], current
+
+    def _respond(
+        self, origin: Origin, attempts: tuple[_Attempt, _Attempt] | None, request: HttpRequest
+    ) -> StubResponse:
+        response = next((each for each in self._responses if _matches(each, request)), None)
+        if response is None:
+            self.unanswered.setdefault(origin.code, _endpoint(request))
+            response = StubResponse()
+        if attempts is None or response.idempotent or request.method in _SAFE_METHODS:
+            return response
+        first, current = attempts
+        if first is not current and (earlier := _counterpart(request, first, current)):
+            self._compare(origin, earlier, request)
+        current.requests.append(request)
+        if origin.code not in self._lines:
+            self._lines.add(origin.code)
+            if self.on_first_call is not None:
+                self.on_first_call()
+        return response
+
+    def _compare(self, origin: Origin, earlier: HttpRequest, request: HttpRequest) -> None:
+        keys = _idempotency_key(earlier), _idempotency_key(request)
+        is_idempotent = request.method in _IDEMPOTENT_METHODS and request.url == earlier.url
+        if is_idempotent or (keys[0] is not None and keys[0] == keys[1]):
+            return
+        if keys == (None, None):
+            kind, problem, evidence = FindingKind.REPEATED_CALL, "without an idempotency key", ""
+        else:
+            kind, problem = FindingKind.UNSTABLE_KEY, "with a different idempotency key"
+            evidence = f"first attempt: {keys[0]}\nlater attempt: {keys[1]}"
+        finding = Finding(
+            kind,
+            f"{_endpoint(request)} was repeated {problem} when its record was reprocessed.",
+            "Send faust.current_event().idempotency_key(), or an id from the record, in the header "
+            "Idempotency-Key. If repeating the request is harmless, declare it as idempotent in "
+            "the responses.",
+            origin.code,
+            origin.agent,
+            origin.record,
+            self._seed,
+            evidence,
+        )
+        self.findings.setdefault(origin.code, finding)
+
+
+def _counterpart(request: HttpRequest, first: _Attempt, current: _Attempt) -> HttpRequest | None:
+    """Return the request of the first attempt that a request of the current attempt repeats."""
+    key = _idempotency_key(request)
+    for earlier in first.requests:  # concurrent requests may be made in another order
+        if (_idempotency_key(earlier) == key) if key else (earlier.url == request.url):
+            return earlier
+    position = len(current.requests)
+    return first.requests[position] if position < len(first.requests) else None
+
+
+def _idempotency_key(request: HttpRequest) -> str | None:
+    return next((value for name, value in request.headers.items() if "idempoten" in name), None)
+
+
+def _matches(response: StubResponse, request: HttpRequest) -> bool:
+    urls = (request.url, request.url.partition("?")[0])
+    has_method = response.method is None or response.method.upper() == request.method
+    return has_method and any(fnmatchcase(url, response.url) for url in urls)
+
+
+def _endpoint(request: HttpRequest) -> str:
+    """Return the method and the URL, without the credentials and the query."""
+    url = urlsplit(request.url)
+    return f"{request.method} {url.scheme}://{url.netloc.rpartition('@')[2]}{url.path}"

@@ -1,0 +1,1 @@
+"""Reads the committed state of tables, from workers or from changelogs."""

@@ -1,0 +1,1 @@
+"""The file sink, which writes JSON Lines or Parquet exactly once."""

@@ -1,0 +1,319 @@
+"""Rows in files: JSON lines or Parquet, exactly once, also through crashes and takeovers.
+
+Decided here: the sink's settings, and how the participant's protocol becomes operations on
+branches (``files_branches``) and rolls (``files_roll``). A committed row is safe at once and
+becomes visible when its file is rolled; a file, once visible, is whole and never changes. Hidden
+files lie below ``.onceflow`` in the same directory, because only moves within one file system are
+atomic.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager, suppress
+from errno import EBUSY
+from pathlib import Path
+from shutil import rmtree
+from typing import Final
+
+from onceflow.columns.parquet_encoding import schema_of
+from onceflow.environment import Thread, env, token_hex
+from onceflow.errors import ConfigError, DataAtRisk, ParticipantUnavailable, Unreachable
+from onceflow.ids import BranchId, Incarnation
+from onceflow.limits import FILES_LOOK_S
+from onceflow.name_suffix import named
+from onceflow.sinks.files.branches import (
+    BranchStore,
+    Location,
+    SinkDirectory,
+    host_identity,
+    settle,
+)
+from onceflow.sinks.files.formats import JsonFormat, ParquetFormat, Part, RowFormat, segment_chunks
+from onceflow.sinks.files.rolling import Roller, RollLimits
+from onceflow.sinks.gid import Scope, checked_name, derived_name
+from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant
+from onceflow.sinks.rows import not_open
+
+_FORMATS: Final = ("json", "parquet")
+
+
+class Files(Participant):
+    """A sink that appends rows to JSON Lines or Parquet files exactly once.
+
+    Committed rows are buffered durably until one of the three `roll_` limits is reached. The sink
+    then publishes a complete file and never modifies it again.
+
+    Args:
+        directory: The output directory, which is created if necessary. All workers must see the
+            same directory.
+        format: `"json"` for one JSON object per line, or `"parquet"`.
+        schema: The columns of Parquet files: a `pyarrow.Schema`, a record class, or a dict of names
+            and Python types. JSON output takes no schema.
+        partition_by: A column whose value selects a subdirectory named `column=value` (Hive
+            partitioning). The column is omitted from the files.
+        roll_rows: A file is written when this many rows are buffered for one directory.
+        roll_bytes: A file is written when this many uncompressed bytes are buffered for one
+            directory.
+        roll_interval_s: A file is written when rows have been buffered for this many seconds. With
+            0, every commit writes files.
+        location: `"shared"` for a shared file system, or `"local"` if all workers run on one host.
+            A local directory is then bound to that host.
+        name: The sink's name in the application: 1 to 16 characters from `[a-z0-9_]`, not starting
+            with `_`. None derives it from the directory name and the format. File names start with
+            it, so several sinks can share a directory.
+
+    Raises:
+        ConfigError: An argument is invalid.
+
+    Example:
+        ```python
+        from onceflow.sinks import Files
+
+        columns = {"day": str, "cents": int}
+        sales = Files("sales", format="parquet", schema=columns, partition_by="day")
+        ```
+    """
+
+    def __init__(  # noqa: PLR0913 - the settings of a sink, all but the first by name
+        self,
+        directory: str | Path,
+        *,
+        format: str = "json",  # noqa: A002 - what users call it
+        schema: object = None,
+        partition_by: str | None = None,
+        roll_rows: int = 1_000_000,
+        roll_bytes: int = 128 * 1024 * 1024,
+        roll_interval_s: float = 60.0,
+        location: str = Location.SHARED,
+        name: str | None = None,
+    ) -> None:
+        self._directory = Path(named(str(Path(directory).absolute())))
+        self._format = _format(format, schema, partition_by)
+        if roll_rows < 1 or roll_bytes < 1 or roll_interval_s < 0:
+            raise ConfigError(
+                "roll_rows and roll_bytes must be at least 1, and roll_interval_s must not be "
+                f"negative; got roll_rows={roll_rows}, roll_bytes={roll_bytes}, "
+                f"roll_interval_s={roll_interval_s}"
+            )
+        if location not in set(Location):
+            raise ConfigError(f'location must be "shared" or "local"; got {location!r}')
+        self._limits = RollLimits(roll_rows, roll_bytes, roll_interval_s)
+        self._location = Location(location)
+        default = derived_name("files", self._directory.name, format)
+        self.name = default if name is None else checked_name(name)
+        self.label = self._directory.name
+        if self.name.startswith("_"):
+            raise ConfigError(
+                f"the sink name {self.name!r} begins with an underscore. Its file names would "
+                "too, and readers skip such files. Choose another name."
+            )
+        self._opened: _Opened | None = None
+
+    @property
+    def place(self) -> SinkDirectory:
+        """The directory as ``open`` found it; two values are equal if it is the same directory."""
+        return self._now_open().place
+
+    def encode(self, value: object) -> EncodedRows:
+        """Convert a yielded value to rows in the file format.
+
+        Args:
+            value: A dict, a record, a list of these, or an Arrow table.
+        """
+        parts = self._format.parts(value)
+        return EncodedRows(
+            sum(part.rows for part in parts.values()),
+            sum(part.size_bytes for part in parts.values()),
+            parts,
+        )
+
+    def open(self, scope: Scope) -> None:
+        """Check the directory, and start writing files from the rows that are buffered in it.
+
+        Args:
+            scope: Identifies the application and its Kafka cluster.
+        """
+        root = self._directory / ".onceflow" / scope.scope / self.name
+        if self._opened is not None and self._opened.branches.waiting.parent == root:
+            self._opened.start()
+            return
+        self.close()
+        place = settle(self._directory, self._location, host_identity())
+        branches = BranchStore(root)
+        roller = Roller(self._directory, root, self._limits, token_hex(8), branches, self.name)
+        try:
+            branches.make()
+            roller.make()
+        except OSError as error:
+            raise Unreachable(
+                f"cannot create the directory {root}: {error}. No records were processed or "
+                "written. Fix the cause, then start again."
+            ) from error
+        self._opened = _Opened(place, branches, roller)
+        self._opened.start()
+
+    def prepare(self, branch: BranchId, rows: Sequence[EncodedRows]) -> None:
+        """Store rows durably, without making them visible to readers.
+
+        Args:
+            branch: Identifies the prepared transaction.
+            rows: The results of `encode`.
+        """
+        opened = self._now_open()
+        opened.raise_trouble()
+        opened.roller.adopt(branch.incarnation)
+        merged: dict[str, Part] = {}
+        for encoded in rows:
+            for directory, part in encoded.payload.items():
+                whole = merged.setdefault(directory, Part())
+                whole.add(part.rows, part.size_bytes, part.pieces)
+        packed = {directory: self._format.pack(part) for directory, part in merged.items()}
+        with self._being("prepared"):
+            opened.branches.prepare(branch, segment_chunks(self._format.kind, packed))
+
+    def commit(self, branch: BranchId) -> FinishOutcome:
+        """Commit prepared rows. With `roll_interval_s=0`, their files are visible on return.
+
+        Args:
+            branch: Identifies the prepared transaction.
+        """
+        opened = self._now_open()
+        with self._being("committed"):
+            outcome = opened.branches.commit_branch(branch)
+            if self._limits.interval_s == 0:
+                opened.roller.adopt(branch.incarnation)
+                opened.roller.roll_own()
+        return outcome
+
+    def roll_back(self, branch: BranchId) -> None:
+        with self._being("rolled back"):
+            self._now_open().branches.roll_back(branch)
+
+    def branches(self) -> list[BranchId]:
+        with self._being("listed"):
+            return self._now_open().branches.branches()
+
+    def marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
+        """Return the marker row of a worker instance, or None if it has none.
+
+        Args:
+            incarnation: The id of the worker instance.
+        """
+        with self._being("looked up"):
+            return self._now_open().branches.marker_row(incarnation)
+
+    def raise_marker(self, incarnation: Incarnation) -> None:
+        """Fence a worker instance. This worker then writes the files for its buffered rows.
+
+        Args:
+            incarnation: The id of the worker instance.
+        """
+        with self._being("fenced"):
+            self._now_open().branches.raise_marker(incarnation)
+
+    def delete_bookkeeping(self) -> bool:
+        """Write all buffered rows of this scope to files, and delete its directory of markers."""
+        opened = self._now_open()
+        opened.stop()
+        with self._being("cleaned up"):
+            if opened.branches.branches() or not opened.roller.roll_all():
+                raise OSError(EBUSY, "another process is using it")
+            rmtree(root := opened.branches.waiting.parent)
+        self._opened = None
+        with suppress(OSError):  # Another sink may have the same directory.
+            root.parent.rmdir()
+        return True
+
+    def close(self) -> None:
+        """Write the buffered rows to files, and stop the background thread that rolls files."""
+        if self._opened is not None:
+            self._opened.stop()
+
+    def _now_open(self) -> _Opened:
+        if self._opened is None:
+            raise not_open(f"file sink {self.name}")
+        return self._opened
+
+    @contextmanager
+    def _being(self, what: str) -> Generator[None]:
+        """Tell what a branch could not be when the file system refuses."""
+        try:
+            yield
+        except OSError as error:
+            raise ParticipantUnavailable(
+                f"a transaction of the file sink in {self._directory} could not be {what}: "
+                f"{error}. No data is lost, and the operation will be retried. Fix the file "
+                "system, or free up disk space."
+            ) from error
+
+
+class _Opened:
+    """The state of an open files sink, with the thread that rolls."""
+
+    def __init__(self, place: SinkDirectory, branches: BranchStore, roller: Roller) -> None:
+        self.place = place
+        self.branches = branches
+        self.roller = roller
+        self._thread: Thread | None = None
+        self._stopping = env.event()
+        self._trouble: Exception | None = None
+
+    def start(self) -> None:
+        """Start the thread that rolls by the clock, unless it runs already."""
+        if self._thread is None:
+            self._stopping.clear()
+            self._thread = env.start_thread(self._run, "onceflow-files")
+
+    def _run(self) -> None:
+        while not self._stopping.wait(FILES_LOOK_S):
+            try:
+                self.roller.turn(env.time())
+            except Exception as error:  # noqa: BLE001 - the next prepare raises it
+                self._trouble = error
+            else:
+                self._trouble = None
+
+    def raise_trouble(self) -> None:
+        """Refuse more rows while committed rows cannot become files.
+
+        Raises:
+            DataAtRisk: a segment is damaged. Any other error is a bug; both end the worker.
+        """
+        trouble = self._trouble
+        if isinstance(trouble, OSError):
+            raise ParticipantUnavailable(
+                f"cannot write committed rows to output files: {trouble}. The rows are safely "
+                "buffered, but the sink accepts no new rows until it can write files again."
+            ) from trouble
+        if trouble is not None:
+            raise trouble
+
+    def stop(self) -> None:
+        """Stop the thread, then make files of the waiting rows if the file system allows it."""
+        if self._thread is None:
+            return
+        self._stopping.set()
+        self._thread.join()
+        self._thread = None
+        try:
+            self.roller.roll_rest(env.time())
+        except (OSError, DataAtRisk):
+            return  # the rows are committed and wait; the next worker finds them
+
+
+def _format(kind: str, schema: object, partition_by: str | None) -> RowFormat:
+    if partition_by is not None and (not partition_by or partition_by[0] in "._"):
+        raise ConfigError(
+            "partition_by must not be empty or begin with '.' or '_', because readers skip such "
+            f"directories; got {partition_by!r}"
+        )
+    if kind == "json" and schema is None:
+        return JsonFormat(partition_by)
+    if kind == "parquet" and schema is not None:
+        return ParquetFormat(schema_of(schema), partition_by)
+    if kind not in _FORMATS:
+        raise ConfigError(f"format must be one of {', '.join(_FORMATS)}; got {kind!r}")
+    if kind == "json":
+        raise ConfigError('format="json" does not accept schema=')
+    raise ConfigError('format="parquet" requires schema=, so that all files have the same columns')

@@ -1,0 +1,1 @@
+"""The PostgreSQL sink, with two-phase commit or a transactional outbox."""

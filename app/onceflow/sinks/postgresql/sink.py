@@ -1,0 +1,344 @@
+"""PostgreSQL as a two-phase sink: rows and marker row in one prepared transaction per commit epoch.
+
+Decided here: what an epoch does in the database, and in which order; what each answer of the server
+means for the protocol. The marker row's compare-and-set is the last statement before PREPARE, so
+that a process whose incarnation was raised meanwhile can prepare nothing, however late it comes.
+Every transaction carries its branch's name as ``application_name``: ``pg_stat_activity`` shows it,
+and by it other workers can end the transaction. All settings are local to the transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Self, TypeVar, cast
+
+import psycopg
+from psycopg import errors as pg_errors
+
+from onceflow.errors import ConfigError, ParticipantUnavailable, RowsRefused, Superseded
+from onceflow.ids import BranchId, CommitEpoch, Incarnation
+from onceflow.limits import FINISH_S_MAX, PREPARE_S_MAX, RAISE_LOCK_S
+from onceflow.name_suffix import named
+from onceflow.sinks.gid import Scope, branch_of, checked_name, derived_name, gid_of
+from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant, Standing
+from onceflow.sinks.postgresql.outbox import PostgreSQLOutbox
+from onceflow.sinks.postgresql.rows import RowEncoder
+from onceflow.sinks.postgresql.session import DbSession, blames_data, plain
+from onceflow.sinks.postgresql.table_checks import (
+    MARKER_COLUMNS,
+    MARKERS,
+    check_slots,
+    checked_table,
+    own_table,
+)
+from onceflow.sinks.postgresql.writer import BEGIN, RowsBlamed, TableWriter, find_refused
+from onceflow.sinks.rows import key_columns, not_open
+
+_T = TypeVar("_T")
+
+
+class PostgreSQL(Participant):
+    """A sink that writes rows to a PostgreSQL table exactly once.
+
+    The fields of a row are the table's column names. Without `key`, rows are appended, and omitted
+    columns get their defaults. With `key`, rows are upserted, omitted columns keep their stored
+    values, and `Delete` removes a row.
+
+    Args:
+        dsn: A libpq connection string or URL. If it lists several hosts, the sink uses the host
+            that accepts writes.
+        table: The table name, optionally with a schema.
+        key: The columns that identify a row for upserts. The table needs a primary key or unique
+            constraint on exactly these columns.
+        create_table: A dict of column names and SQL types. The sink creates a missing table, with
+            `key` as the primary key, and rejects an existing table with other column types. With
+            None, the table must exist.
+        name: The sink's name in the application: 1 to 16 characters from `[a-z0-9_]`. None derives
+            it from `table`. Keep it stable, because recovery finds pending writes by this name.
+        delivery: `"two_phase"` uses prepared transactions, which the server must allow
+            (`max_prepared_transactions`). `"outbox"` writes the rows after the Kafka commit,
+            through an outbox topic.
+        on_error: Only for `delivery="outbox"`: what happens to a row that the database rejects,
+            either `"dead_letter"` (the default) or `"stop"`. With two-phase commit, the agent's
+            error policy applies.
+
+    Raises:
+        ConfigError: An argument is invalid.
+
+    Example:
+        ```python
+        from onceflow.sinks import PostgreSQL
+
+        totals = PostgreSQL(
+            "host=db dbname=shop",
+            table="totals",
+            key=["customer"],
+            create_table={"customer": "text", "cents": "bigint"},
+        )
+        ```
+    """
+
+    def __new__(
+        cls,
+        dsn: str,
+        *,
+        table: str,
+        key: Sequence[str] | None = None,
+        create_table: Mapping[str, str] | None = None,
+        name: str | None = None,
+        delivery: str = "two_phase",
+        on_error: str | None = None,
+    ) -> Self:
+        """Make the sink for the kind of delivery, which is an `OutboxSink` for ``"outbox"``."""
+        if delivery == "outbox":
+            made = PostgreSQLOutbox(
+                dsn, table=table, key=key, create_table=create_table, name=name, on_error=on_error
+            )
+            return cast("Self", made)
+        if delivery != "two_phase":
+            raise ConfigError(
+                f"delivery={delivery!r} is not valid for a PostgreSQL sink. No records were "
+                "processed. Use 'two_phase' (the default) or 'outbox'."
+            )
+        return super().__new__(cls)
+
+    def __init__(
+        self,
+        dsn: str,
+        *,
+        table: str,
+        key: Sequence[str] | None = None,
+        create_table: Mapping[str, str] | None = None,
+        name: str | None = None,
+        delivery: str = "two_phase",
+        on_error: str | None = None,
+    ) -> None:
+        if on_error is not None:
+            raise ConfigError(
+                "on_error of a PostgreSQL sink requires delivery='outbox'. With "
+                f"delivery={delivery!r}, a rejected row fails the record that produced it, and "
+                "the agent's on_error applies."
+            )
+        self.name = derived_name("pg", table) if name is None else checked_name(name)
+        self.label = self._table = named(table)
+        self._key = key_columns(key, table, create_table)
+        self._create_table = create_table
+        self._session = DbSession(dsn)
+        self.system = self._session.system
+        self._markers = ""
+        self._opened: tuple[Scope, RowEncoder, TableWriter] | None = None
+
+    def encode(self, value: object) -> EncodedRows:
+        return self._now_open()[1].encode(value)
+
+    def open(self, scope: Scope) -> None:
+        session = self._session
+        with session.opening(self._table):
+            check_slots(session, scope)
+            columns, schema = checked_table(session, self._table, self._key, self._create_table)
+            self._markers = own_table(session, schema, MARKERS, MARKER_COLUMNS)
+        encoder = RowEncoder(self._table, columns, self._key)
+        writer = TableWriter(session, self._table, columns, self._key)
+        self._opened = (scope, encoder, writer)
+
+    def prepare(self, branch: BranchId, rows: Sequence[EncodedRows]) -> None:
+        session, writer, gid = self._session, self._now_open()[2], self._gid(branch)
+        with session.bounded(PREPARE_S_MAX):
+            try:
+                self._begin(gid)
+                writer.write(rows)
+                self._mark(branch)
+                self._prepare_transaction(gid)
+            except RowsBlamed as blamed:
+                raise self._refused(blamed.error, blamed.culprit, rows) from blamed
+            except pg_errors.LockNotAvailable as error:
+                self._session.roll_back()
+                raise ParticipantUnavailable(
+                    f"transaction {gid} in PostgreSQL ({session.where}) needs a lock that is held "
+                    f"by another transaction, possibly a prepared one: {plain(error)}. The "
+                    "transaction will be retried. If this persists, check pg_locks and "
+                    "pg_prepared_xacts."
+                ) from error
+            except psycopg.Error as error:
+                # Deferred constraints are checked by PREPARE itself.
+                if blames_data(error) and not session.is_lost():
+                    raise self._refused(error, None, rows) from error
+                self._session.roll_back()
+                raise session.unavailable(error) from error
+
+    def commit(self, branch: BranchId) -> FinishOutcome:
+        gid = self._gid(branch)
+
+        def attempt() -> FinishOutcome:
+            try:
+                self._session.execute(f"COMMIT PREPARED '{gid}'")
+            except pg_errors.UndefinedObject:
+                row = self._marker(branch.incarnation)
+                shown = row is not None and row.commit_epoch == branch.commit_epoch
+                return FinishOutcome.DONE if shown else FinishOutcome.MISSING
+            return FinishOutcome.DONE
+
+        return self._persist(attempt, lambda error: self._frees(gid, error))
+
+    def roll_back(self, branch: BranchId) -> None:
+        gid = self._gid(branch)
+
+        def attempt() -> None:
+            # A PREPARE whose connection was lost may still be on its way; it is ended first.
+            self._end_sessions("application_name = %s", gid)
+            try:
+                self._session.execute(f"ROLLBACK PREPARED '{gid}'")
+            except pg_errors.UndefinedObject:
+                return
+
+        self._persist(attempt, lambda error: self._frees(gid, error))
+
+    def branches(self) -> list[BranchId]:
+        return self._persist(self._listed)
+
+    def marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
+        return self._persist(lambda: self._marker(incarnation))
+
+    def raise_marker(self, incarnation: Incarnation) -> None:
+        scope = self._now_open()[0]
+
+        def attempt() -> None:
+            self._session.execute(
+                f"BEGIN; SET LOCAL lock_timeout = {round(1000 * RAISE_LOCK_S)};"
+                " SET LOCAL synchronous_commit = on"
+            )
+            self._session.change(
+                f"INSERT INTO {self._markers} AS m"
+                " (scope, participant, incarnation, commit_epoch, standing)"
+                " VALUES (%s, %s, %s, 0, 'raised')"
+                " ON CONFLICT (scope, participant, incarnation)"
+                " DO UPDATE SET standing = 'raised', changed = now()",
+                [scope.scope, self.name, incarnation],
+            )
+            self._session.execute("COMMIT")
+
+        def again(error: psycopg.Error) -> bool:
+            self._session.roll_back()
+            if not isinstance(error, pg_errors.LockNotAvailable):
+                return False
+            self._end_sessions(
+                "starts_with(application_name, %s)", f"{scope.gid_prefix}{incarnation}."
+            )
+            # A prepared branch holds the row until the caller has finished the branch.
+            return all(each.incarnation != incarnation for each in self._listed())
+
+        self._persist(attempt, again)
+
+    def delete_bookkeeping(self) -> bool:
+        own = "scope = %s AND participant = %s"
+        statement = f"DELETE FROM {self._markers} WHERE {own} AND standing = 'active'"
+        values = [self._now_open()[0].scope, self.name]
+        self._persist(lambda: self._session.change(statement, values))
+        return True
+
+    def close(self) -> None:
+        self._session.drop()
+
+    def _persist(
+        self, attempt: Callable[[], _T], again: Callable[[psycopg.Error], bool] = lambda _: False
+    ) -> _T:
+        with self._session.bounded(FINISH_S_MAX):
+            return self._session.persist(attempt, again)
+
+    def _now_open(self) -> tuple[Scope, RowEncoder, TableWriter]:
+        if self._opened is None:
+            raise not_open(f"sink of table {self._table}")
+        return self._opened
+
+    def _gid(self, branch: BranchId) -> str:
+        return gid_of(self._now_open()[0], branch, self.name)
+
+    def _begin(self, gid: str) -> None:
+        """Begin the branch's transaction; a connection that was lost since then is replaced."""
+        statement = f"{BEGIN}; SET LOCAL application_name = '{gid}'"
+        was_connected = not self._session.is_lost()
+        try:
+            self._session.execute(statement)
+        except psycopg.OperationalError:
+            if not (was_connected and self._session.is_lost()):
+                raise
+            self._session.drop()
+            self._session.execute(statement)
+
+    def _mark(self, branch: BranchId) -> None:
+        """The compare-and-set of the marker row."""
+        scope = self._now_open()[0]
+        changed = self._session.change(
+            f"INSERT INTO {self._markers} AS m"
+            " (scope, participant, incarnation, commit_epoch, standing)"
+            " VALUES (%s, %s, %s, %s, 'active')"
+            " ON CONFLICT (scope, participant, incarnation)"
+            " DO UPDATE SET commit_epoch = EXCLUDED.commit_epoch, changed = now()"
+            " WHERE m.standing = 'active' AND m.commit_epoch < EXCLUDED.commit_epoch",
+            [scope.scope, self.name, branch.incarnation, branch.commit_epoch],
+        )
+        if changed != 1:
+            self._session.roll_back()
+            raise Superseded(
+                f"PostgreSQL ({self._session.where}) no longer accepts transaction "
+                f"{self._gid(branch)} from this worker: another worker has taken over its "
+                "partitions, or the epoch is out of date. Nothing was prepared; the worker starts "
+                "again as a new instance."
+            )
+
+    def _prepare_transaction(self, gid: str) -> None:
+        status = self._session.status_of(f"PREPARE TRANSACTION '{gid}'")
+        if status != "PREPARE TRANSACTION":
+            # If the transaction failed before, PREPARE rolls it back without an error.
+            raise ParticipantUnavailable(
+                f"PostgreSQL ({self._session.where}) responded to PREPARE TRANSACTION with "
+                f"{status!r}, so transaction {gid} is not prepared. No data is lost; the "
+                "transaction will be retried."
+            )
+
+    def _refused(
+        self, error: psycopg.Error, culprit: int | None, rows: Sequence[EncodedRows]
+    ) -> RowsRefused:
+        self._session.roll_back()
+        found = find_refused(self._now_open()[2], rows, self._session)
+        return self._session.refused(self._table, found or {culprit: error})
+
+    def _listed(self) -> list[BranchId]:
+        scope = self._now_open()[0]
+        found = self._session.execute(
+            "SELECT gid FROM pg_prepared_xacts"
+            " WHERE database = current_database() AND starts_with(gid, %s)",
+            [scope.gid_prefix],
+        )
+        branches = (branch_of(gid, scope, self.name) for (gid,) in found)
+        return sorted(branch for branch in branches if branch is not None)
+
+    def _marker(self, incarnation: Incarnation) -> MarkerRow | None:
+        found = self._session.execute(
+            f"SELECT commit_epoch, standing FROM {self._markers}"
+            " WHERE scope = %s AND participant = %s AND incarnation = %s",
+            [self._now_open()[0].scope, self.name, incarnation],
+        )
+        return MarkerRow(CommitEpoch(found[0][0]), Standing(found[0][1])) if found else None
+
+    def _frees(self, gid: str, error: psycopg.Error) -> bool:
+        """Return whether a branch may be finished soon, though another session is using it.
+
+        After half of the bound that session is ended, because its client is likely to be gone.
+        """
+        if not isinstance(error, pg_errors.ObjectNotInPrerequisiteState):
+            return False
+        if self._session.remaining_s < FINISH_S_MAX / 2:
+            self._end_sessions("strpos(query, %s) > 0", gid)
+        return True
+
+    def _end_sessions(self, condition: str, value: str) -> None:
+        """End the other sessions on this database that match the condition, and their work."""
+        statement = (
+            "SELECT pg_terminate_backend(pid), pg_sleep(0.02) FROM pg_stat_activity"
+            " WHERE datname = current_database() AND pid <> pg_backend_pid()"
+            f" AND backend_type = 'client backend' AND {condition}"
+        )
+        # The signal is asynchronous; the session's work must have ended before we go on.
+        while self._session.execute(statement, [value]):
+            continue

@@ -1,0 +1,346 @@
+"""What a PostgreSQL sink needs of the server, checked before any record is taken.
+
+Decided here: every condition under which a later prepare would fail for a reason that only a person
+can remove, each with the command for it; and the marker table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import psycopg
+
+from onceflow.errors import ConfigError, Unreachable
+from onceflow.sinks.gid import Scope
+from onceflow.sinks.postgresql.session import DbSession, plain
+from onceflow.sinks.postgresql.type_encoding import ROUNDED, Column, kind_of
+from onceflow.sinks.rows import definitions, identifier
+
+MARKERS: Final = "onceflow_markers"
+"""The table of marker rows, in the schema of the sink's table."""
+
+MARKER_COLUMNS: Final = (
+    "scope text, participant text, incarnation text, commit_epoch bigint NOT NULL, "
+    "standing text NOT NULL, changed timestamptz NOT NULL DEFAULT now(), "
+    "PRIMARY KEY (scope, participant, incarnation)"
+)
+
+_SERVER_VERSION_MIN: Final = 120_000
+"""PostgreSQL 12: everything used here exists, and older ones get no corrections any more."""
+
+# With -1, format_type names a type without a length; "character" alone would mean one character.
+_COLUMNS: Final = """
+    SELECT a.attname, format_type(a.atttypid, a.atttypmod),
+           format_type(coalesce(b.oid, t.oid), -1),
+           CASE WHEN b.oid IS NULL THEN format_type(t.oid, a.atttypmod)
+                ELSE format_type(b.oid, t.typtypmod) END,
+           coalesce(nullif(b.typname, ''), t.typname), coalesce(b.typcategory, t.typcategory),
+           a.attnotnull OR t.typnotnull, a.atthasdef OR a.attidentity <> '',
+           has_column_privilege(a.attrelid, a.attnum, 'INSERT'),
+           has_column_privilege(a.attrelid, a.attnum, 'UPDATE'),
+           a.attidentity = 'a',
+           CASE WHEN c.collname = 'default' THEN ''
+                ELSE coalesce(quote_ident(s.nspname) || '.' || quote_ident(c.collname), '') END,
+           coalesce(e.typname, '')
+    FROM pg_attribute a
+    JOIN pg_type t ON t.oid = a.atttypid
+    LEFT JOIN pg_collation c ON c.oid = a.attcollation
+    LEFT JOIN pg_namespace s ON s.oid = c.collnamespace
+    LEFT JOIN pg_type b ON b.oid = t.typbasetype AND t.typtype = 'd'
+    LEFT JOIN pg_type e ON e.oid = coalesce(b.typelem, t.typelem)
+    WHERE a.attrelid = %s AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
+    ORDER BY a.attnum"""
+
+_UNIQUE_KEYS: Final = """
+    SELECT array_agg(a.attname::text)
+    FROM pg_index i
+    JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey)
+    WHERE i.indrelid = %s AND i.indisunique AND i.indisvalid AND i.indimmediate
+      AND i.indpred IS NULL AND i.indexprs IS NULL AND i.indnatts = i.indnkeyatts
+    GROUP BY i.indexrelid"""
+
+
+def qualified(table: str) -> str:
+    """``schema.table`` or ``table`` in an SQL statement; a name with a dot has a schema."""
+    return ".".join(identifier(part) for part in table.split(".", 1))
+
+
+def _check_version(session: DbSession) -> None:
+    [(version, in_recovery)] = session.execute(
+        "SELECT current_setting('server_version_num')::int, pg_is_in_recovery()"
+    )
+    if version < _SERVER_VERSION_MIN:
+        raise ConfigError(
+            f"PostgreSQL ({session.where}) has version {version // 10000}, but the sink requires "
+            "12 or later. No records were processed."
+        )
+    if in_recovery:
+        raise Unreachable(
+            f"PostgreSQL ({session.where}) is a standby and does not accept writes. List all "
+            "servers in the dsn (host=a,b), so that the sink can find the primary."
+        )
+
+
+def check_slots(session: DbSession, scope: Scope) -> None:
+    """Check that transactions can be prepared."""
+    [(slots,)] = session.execute("SELECT current_setting('max_prepared_transactions')::int")
+    if slots == 0:
+        raise ConfigError(
+            f"PostgreSQL ({session.where}) does not allow prepared transactions: "
+            "max_prepared_transactions is 0, its default. Set it to at least the number of "
+            "workers times the number of sinks, preferably twice that (max_prepared_transactions "
+            "= 64 in postgresql.conf, or ALTER SYSTEM SET max_prepared_transactions = 64), "
+            "restart the server, and start the worker again. On managed PostgreSQL, such as Amazon "
+            "RDS, set it in the parameter group or the database flags. If you cannot change it, "
+            'declare the sink with delivery="outbox", which is also exactly-once and needs no '
+            "prepared transactions. No records were processed. See app/docs/sinks-postgresql.md."
+        )
+    [(used, ours)] = session.execute(
+        "SELECT count(*), count(*) FILTER (WHERE starts_with(gid, %s)) FROM pg_prepared_xacts",
+        [scope.gid_prefix],
+    )
+    # Our branches are finished by the takeover that follows; others' stay until somebody acts.
+    if used >= slots and ours == 0:
+        raise ConfigError(
+            f"all {slots} slots for prepared transactions in PostgreSQL ({session.where}) are "
+            "used by other applications, so this application cannot prepare a transaction. To "
+            "list them, run: SELECT gid, prepared, owner, database FROM pg_prepared_xacts; then "
+            "commit or roll back the abandoned transactions, or increase "
+            "max_prepared_transactions and restart the server."
+        )
+
+
+def _create(session: DbSession, table: str, columns: Mapping[str, str], key: Sequence[str]) -> None:
+    [(exists,)] = session.execute("SELECT to_regclass(%s) IS NOT NULL", [qualified(table)])
+    if exists:
+        # Even IF NOT EXISTS needs the right to create, which few users have.
+        return
+    listed = definitions(columns, key)
+    _make_table(session, f"CREATE TABLE IF NOT EXISTS {qualified(table)} ({listed})")
+
+
+def _make_table(session: DbSession, statement: str) -> None:
+    """Run a CREATE TABLE IF NOT EXISTS, which fails if another worker does so at the same time."""
+    try:
+        try:
+            session.execute(statement)
+        except (
+            psycopg.errors.UniqueViolation,
+            psycopg.errors.DuplicateObject,
+            psycopg.errors.DuplicateTable,
+        ):
+            session.execute(statement)
+    except (psycopg.ProgrammingError, psycopg.NotSupportedError) as error:
+        raise ConfigError(
+            f"cannot create a table in PostgreSQL ({session.where}): {plain(error)}. Ask an "
+            f"administrator to run: {statement}"
+        ) from error
+
+
+def checked_table(
+    session: DbSession, table: str, key: Sequence[str], create_table: Mapping[str, str] | None
+) -> tuple[list[Column], str]:
+    """Check the server and a sink's table, which is made if ``create_table`` describes it.
+
+    Returns:
+        The columns that rows may have, and the name of the table's schema.
+    """
+    _check_version(session)
+    if create_table is not None:
+        _create(session, table, create_table, key)
+    check = _TableCheck(session, table, key)
+    return check.columns(create_table), check.schema()
+
+
+class _TableCheck:
+    """Checks one table for a sink."""
+
+    def __init__(self, session: DbSession, table: str, key: Sequence[str]) -> None:
+        self._session = session
+        self._table = table
+        self._key = tuple(key)
+
+    def _wrong(self, what: str) -> ConfigError:
+        return ConfigError(
+            f"table {self._table} in PostgreSQL ({self._session.where}) {what} No records were "
+            "processed."
+        )
+
+    def columns(self, wanted: Mapping[str, str] | None) -> list[Column]:
+        """Check table, rights and key; give the columns that rows may have."""
+        oid = self._oid()
+        self._check_kind(oid)
+        found = self._session.execute(_COLUMNS, [oid])
+        self._check_rights(oid, found)
+        if wanted is not None:
+            self._check_types({name: type_name for name, type_name, *_ in found}, wanted)
+        if self._key:
+            found = self._replaceable(found)
+        columns = [
+            Column(
+                name=name,
+                type_name=type_name,
+                value_type=whole_type if kind_of(base, category) in ROUNDED else bare_type,
+                kind=kind_of(base, category),
+                is_required=bool(not_null and not defaulted),
+                collation=collation,
+                element=kind_of(element, ""),
+            )
+            for (
+                name,
+                type_name,
+                bare_type,
+                whole_type,
+                base,
+                category,
+                not_null,
+                defaulted,
+                *_,
+                collation,
+                element,
+            ) in found
+        ]
+        self._check_key(oid, {column.name for column in columns})
+        return columns
+
+    def schema(self) -> str:
+        [(name,)] = self._session.execute(
+            "SELECT n.nspname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace"
+            " WHERE c.oid = %s",
+            [self._oid()],
+        )
+        return str(name)
+
+    def _oid(self) -> int:
+        [(oid,)] = self._session.execute("SELECT to_regclass(%s)::oid", [qualified(self._table)])
+        if oid is None:
+            raise self._wrong(
+                "does not exist, or this user has no access to its schema. Create the table, or "
+                "let the sink create it with create_table={column: type, ...}."
+            )
+        return int(oid)
+
+    def _check_kind(self, oid: int) -> None:
+        [(kind, persistence, is_secured)] = self._session.execute(
+            "SELECT relkind::text, relpersistence::text, row_security_active(oid)"
+            " FROM pg_class WHERE oid = %s",
+            [oid],
+        )
+        if kind not in {"r", "p"}:
+            raise self._wrong(
+                "is not an ordinary or partitioned table, so it cannot be written with COPY in a "
+                "prepared transaction. Use an ordinary or partitioned table."
+            )
+        if persistence == "u":
+            raise self._wrong(
+                "is unlogged: PostgreSQL empties it after a crash, and committed rows would be "
+                "lost. Run ALTER TABLE ... SET LOGGED."
+            )
+        if is_secured:
+            raise self._wrong(
+                "has row-level security enabled for this user, which COPY does not support. "
+                "Connect as a user with BYPASSRLS, or as the table's owner."
+            )
+
+    def _check_rights(self, oid: int, columns: Sequence[tuple[Any, ...]]) -> None:
+        [rights] = self._session.execute(
+            "SELECT has_table_privilege(%s, 'SELECT'), has_table_privilege(%s, 'DELETE')",
+            [oid, oid],
+        )
+        missing = [
+            right for right, held in zip(("SELECT", "DELETE"), rights, strict=True) if not held
+        ]
+        missing = missing if self._key else []
+        if not all(column[8] for column in columns):
+            missing.append("INSERT")
+        if self._key and not all(column[9] for column in columns):
+            missing.append("UPDATE")
+        if missing:
+            raise self._wrong(
+                f"is not writable by this user. Run GRANT {', '.join(sorted(missing))} ON "
+                f"{qualified(self._table)} TO the sink's user."
+            )
+
+    def _replaceable(self, found: Sequence[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
+        """Return the columns without those that only COPY may give a value."""
+        made = {column[0] for column in found if column[10]}
+        for name in self._key:
+            if name in made:
+                raise self._wrong(
+                    f"generates the values of {name!r} itself (GENERATED ALWAYS AS IDENTITY), so "
+                    "that column cannot be the sink's key. Run ALTER TABLE "
+                    f"{qualified(self._table)} ALTER COLUMN {identifier(name)} SET GENERATED BY "
+                    "DEFAULT, or use another key."
+                )
+        return [column for column in found if column[0] not in made]
+
+    def _check_key(self, oid: int, names: set[str]) -> None:
+        if not self._key:
+            return
+        unknown = [name for name in self._key if name not in names]
+        if unknown:
+            raise self._wrong(
+                f"has no column {unknown[0]!r}, which the sink's key= refers to. Its columns are "
+                f"{sorted(names)}."
+            )
+        keys = [set(found) for (found,) in self._session.execute(_UNIQUE_KEYS, [oid])]
+        if set(self._key) not in keys:
+            listed = ", ".join(map(identifier, self._key))
+            raise self._wrong(
+                f"has no primary key or unique constraint on exactly ({listed}), which upserts "
+                f"require. Run ALTER TABLE {qualified(self._table)} ADD PRIMARY KEY ({listed}). A "
+                "partial, deferrable or expression index is not sufficient."
+            )
+
+    def _check_types(self, have: Mapping[str, str], wanted: Mapping[str, str]) -> None:
+        absent = [name for name in wanted if name not in have]
+        if absent:
+            raise self._wrong(
+                f"exists, but lacks columns that create_table declares: {absent}. Add them, or "
+                "change create_table."
+            )
+        for name, definition in wanted.items():
+            # The definition may go on with NOT NULL or DEFAULT; the server knows all spellings.
+            if not self._is_type(definition, have[name]):
+                raise self._wrong(
+                    f"exists, but its column {name!r} is {have[name]}, whereas create_table "
+                    f"declares {definition}. Alter the table, or change create_table."
+                )
+
+    def _is_type(self, definition: str, type_name: str) -> bool:
+        words = definition.split()
+        for end in range(len(words), 0, -1):
+            try:
+                [(oid,)] = self._session.execute(
+                    "SELECT to_regtype(%s) = to_regtype(%s)", [" ".join(words[:end]), type_name]
+                )
+            except psycopg.ProgrammingError:
+                continue
+            if oid is not None:
+                return bool(oid)
+        return True
+
+
+def own_table(session: DbSession, schema: str, name: str, definition: str) -> str:
+    """Make a table of ours if it does not exist, and check the rights on it.
+
+    Returns:
+        Its qualified name, for statements with values.
+    """
+    table = f"{identifier(schema)}.{identifier(name)}"
+    [(exists,)] = session.execute("SELECT to_regclass(%s) IS NOT NULL", [table])
+    if not exists:
+        _make_table(session, f"CREATE TABLE IF NOT EXISTS {table} ({definition})")
+    [(may,)] = session.execute(
+        "SELECT has_table_privilege(%s, 'SELECT') AND has_table_privilege(%s, 'INSERT')"
+        " AND has_table_privilege(%s, 'UPDATE')",
+        [table, table, table],
+    )
+    if not may:
+        raise ConfigError(
+            f"the table {table} in PostgreSQL ({session.where}) is not writable by this user. Run "
+            f"GRANT SELECT, INSERT, UPDATE ON {table} TO the sink's user. No records were "
+            "processed."
+        )
+    return table.replace("%", "%%")

@@ -1,0 +1,181 @@
+"""Programs that tests need beside Python: found on this machine, or unpacked without installing.
+
+``make`` runs this module before it installs or tests anything, so it needs no more than Python.
+What can neither be found nor unpacked is named there, with the one command that installs it.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NoReturn
+
+from harness.programs.debian_packages import NotObtained, libraries, unpacked
+
+CACHE = Path.home() / ".cache/onceflow/programs"
+"""For all clones of the repository; the Makefile has its ``bin`` in PATH as well."""
+
+BESIDE_PATH = (
+    "/usr/sbin",
+    "/usr/libexec",
+    *sorted(map(str, Path("/usr/lib").glob("postgresql/*/bin"))),
+)
+"""Where systems keep servers that nobody is to start by hand."""
+
+
+@dataclass(frozen=True)
+class Package:
+    """One of Debian's packages.
+
+    Fields: its name, the folder of its programs, those that tests start, and what they have to be
+    given where they are not installed: variables and last arguments, in which $root is the folder
+    that stands for the machine's.
+    """
+
+    name: str
+    folder: str
+    programs: tuple[str, ...]
+    variables: str = ""
+    arguments: str = ""
+
+
+PACKAGES = (
+    Package("maven", "usr/share/maven/bin", ("mvn",)),
+    Package("openssl", "usr/bin", ("openssl",), "OPENSSL_CONF=$root/etc/ssl/openssl.cnf"),
+    Package("postgresql", "usr/lib/postgresql/*/bin", ("initdb", "postgres", "pg_basebackup")),
+    Package(
+        *("mariadb-server", "usr/*bin", ("mariadbd", "mariadb-install-db")),
+        arguments="--basedir=$root/usr",
+    ),
+    Package("mariadb-client", "usr/bin", ("mariadb",)),
+    Package("prometheus", "usr/bin", ("prometheus", "promtool")),
+    Package(
+        *("chromium", "usr/lib/chromium", ("chromium",)),
+        "FONTCONFIG_PATH=$root/etc/fonts XDG_DATA_HOME=$root/usr/share",
+    ),
+)
+
+LONG_PACKAGES = (Package("pgbouncer", "usr/sbin", ("pgbouncer",)),)
+"""Needed by long tests only, and unpacked only on request."""
+
+MYSQL = "mysqld-8.4"
+"""MySQL's server, for long tests. The name has the version, because MariaDB has a mysqld too."""
+
+OTHER_NAMES = {"chromium": ("chromium-browser", "google-chrome")}
+"""Programs that do as well."""
+
+INSTALL = {
+    "apt-get": ("apt-get update && apt-get install --no-install-recommends", {}),
+    "dnf": (
+        "dnf install",
+        {
+            "postgresql": "postgresql-server",
+            "mariadb-client": "mariadb",
+            "prometheus": "golang-github-prometheus",
+        },
+    ),
+    "brew": ("brew install", {"mariadb-server": "mariadb", "mariadb-client": "mariadb"}),
+}
+"""By the system's program: how it installs, and its names of packages that differ from Debian's."""
+
+
+def search_path():
+    """PATH, where systems keep servers, and what was unpacked."""
+    places = (os.environ.get("PATH", os.defpath), *reversed(BESIDE_PATH), str(CACHE / "bin"))
+    return os.pathsep.join(places)
+
+
+def find(program):
+    """The path of a program, or None."""
+    names = (program, *OTHER_NAMES.get(program, ()))
+    found = (shutil.which(name, path=search_path()) for name in names)
+    return next(filter(None, found), None)
+
+
+def needed(program):
+    """The path of a program that a test needs."""
+    is_regular = any(program in each.programs for each in PACKAGES)
+    target = "programs" if is_regular else "long-programs"
+    return find(program) or without(f"{program} is missing: `make {target}` gets it")
+
+
+def without(reason) -> NoReturn:
+    """End a test that lacks a program: as skipped, but as failed with CI=true."""
+    import pytest  # noqa: PLC0415 - not there yet when make runs this module
+
+    (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(reason)
+
+
+def missing(names=()):
+    """The packages of which a program is found nowhere; ``names`` picks some of all."""
+    asked = [each for each in PACKAGES + LONG_PACKAGES if each.name in names] if names else PACKAGES
+    return [each for each in asked if not all(map(find, each.programs))]
+
+
+def install_command(packages):
+    """What installs packages on this system."""
+    manager = next(filter(shutil.which, INSTALL), "apt-get")
+    command, renamed = INSTALL[manager]
+    return " ".join(
+        dict.fromkeys((command, *(renamed.get(each.name, each.name) for each in packages)))
+    )
+
+
+def unpack(packages):
+    """Unpack packages, and write what starts their programs."""
+    root = unpacked(CACHE, *(each.name for each in packages))
+    beginning = f"#!/bin/sh\nroot='{root}'\nexport LD_LIBRARY_PATH='{libraries(root)}'"
+    (CACHE / "bin").mkdir(exist_ok=True)
+    for package in packages:
+        for program in package.programs:
+            path = next(root.glob(f"{package.folder}/{program}"), None)
+            if path is None:
+                raise NotObtained(f"the package {package.name} has no program {program}")
+            launcher = CACHE / "bin" / program
+            launcher.write_text(
+                f"{beginning} {package.variables}\nexec '{path}' \"$@\" {package.arguments}\n"
+            )
+            launcher.chmod(0o755)
+
+
+def get_mysql():
+    """Put MySQL into the cache. Debian does not package it, so it comes from conda-forge."""
+    prefix = CACHE / "mysql"
+    command = ["micromamba", "create", "--yes", "--quiet", "--prefix", str(prefix)]
+    command += ["--override-channels", "--channel", "conda-forge", "mysql-server=8.4"]
+    if shutil.which("micromamba") is None or subprocess.run(command, check=False).returncode:
+        print(
+            f"MySQL 8.4 is missing, so its test cannot run. Install micromamba, or link MySQL's "
+            f"mysqld into the PATH as {MYSQL}.",
+            file=sys.stderr,
+        )
+        return
+    (CACHE / "bin").mkdir(exist_ok=True)
+    (CACHE / "bin" / MYSQL).unlink(missing_ok=True)
+    (CACHE / "bin" / MYSQL).symlink_to(prefix / "bin/mysqld")
+
+
+def main(names):
+    """Returns the exit code: 0 if all of Debian's packages are there."""
+    if "mysql" in names and not find(MYSQL):
+        get_mysql()
+    if not (packages := missing(names)):
+        return 0
+    listed = ", ".join(each.name for each in packages)
+    print(f"unpacking, without installing: {listed}. The first time takes some minutes", flush=True)
+    try:
+        unpack(packages)
+    except NotObtained as why:
+        print(
+            f"{why}\nMissing: {listed}. Install them: {install_command(packages)}", file=sys.stderr
+        )
+        return 2
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

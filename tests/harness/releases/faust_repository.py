@@ -1,0 +1,84 @@
+"""A copy of Faust's own repository, which a long run gets by the variable FAUST_REPO.
+
+Its tests and examples need packages that nothing else here does, some of versions that our own
+tests could not use. They are installed into a folder of the cache, which only the processes of
+those tests and examples look into.
+"""
+
+from __future__ import annotations
+
+import filecmp
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import faust
+import pytest
+
+PACKAGES = (
+    "anyio==4.16.0",
+    "asgiref==3.14.0",
+    "django==5.2.20",
+    "fastapi==0.168.3",
+    "h11==0.16.0",
+    "opentelemetry-api==1.46.2",
+    "pytest==7.4.4",
+    "pytest-aiohttp==1.1.1",
+    "pytest-asyncio==0.23.8",
+    "redis==8.2.1",
+    "sqlparse==0.6.1",
+    "starlette==1.11.2",
+    "statsd==4.0.1",
+    "uvicorn==0.58.0",
+)
+"""What they need beside the locked packages."""
+
+CACHE = Path(__file__).parents[3] / ".cache" / "faust-repository"
+BROKER = re.compile(r"(?:aio)?kafka://[\w.:]*")
+
+
+def given():
+    """The folder that FAUST_REPO names; a test that needs it is skipped without one."""
+    if "FAUST_REPO" not in os.environ:
+        pytest.skip(
+            "FAUST_REPO names no copy of Faust's repository: git clone "
+            "https://github.com/faust-streaming/faust, then make long FAUST_REPO=faust"
+        )
+    repository = Path(os.environ["FAUST_REPO"]).resolve()
+    installed = Path(faust.__file__).parent
+    sources = [each.relative_to(installed) for each in installed.rglob("*.py")]
+    _, others, missing = filecmp.cmpfiles(installed, repository / "faust", sources, shallow=False)
+    assert not others + missing, (
+        f"{repository} is not at faust-streaming {faust.__version__}, which is installed: "
+        f"{[*map(str, others + missing)][:5]} differ. Check that version out."
+    )
+    return repository
+
+
+def copied(part, place, bootstrap=None):
+    """Copy a folder of the repository, with the URL of each broker changed; returns the copy."""
+    copy = Path(shutil.copytree(given() / part, place / part))
+    if bootstrap is not None:
+        for path in copy.rglob("*.py"):
+            path.write_text(BROKER.sub(f"onceflow://{bootstrap}", path.read_text()))
+    return copy
+
+
+def packages():
+    """The folder with the packages, installed once."""
+    listed = CACHE / "installed"
+    if not listed.exists() or listed.read_text() != "\n".join(PACKAGES):
+        shutil.rmtree(CACHE, ignore_errors=True)
+        pip = ["uv", "pip"] if shutil.which("uv") else [sys.executable, "-m", "pip"]
+        options = ["--quiet", "--no-deps", "--target", str(CACHE)]
+        subprocess.run([*pip, "install", *options, *PACKAGES], check=True)
+        listed.write_text("\n".join(PACKAGES))
+    return CACHE
+
+
+def environment(*folders):
+    """Variables with which a process finds the packages, and the modules in ``folders``."""
+    return {"PYTHONPATH": os.pathsep.join(map(str, [packages(), *folders]))}

@@ -1,0 +1,96 @@
+"""Writers and readers of values with schemas: ours, and Confluent's, and a registry in memory."""
+
+from __future__ import annotations
+
+from functools import cache
+from itertools import count
+from typing import Any
+
+from confluent_kafka.schema_registry import Schema, SchemaReference
+from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
+from confluent_kafka.schema_registry.json_schema import JSONDeserializer, JSONSerializer
+from confluent_kafka.serialization import MessageField, SerializationContext
+
+import onceflow
+from onceflow.engine.clients.context import context_of
+from onceflow.engine.serde.schema_codec import TopicSchemas
+from onceflow.schemas.registered_schema import of_number
+
+SERIALIZERS = {"AVRO": "avro", "JSON": "json-schema", "PROTOBUF": "protobuf"}
+LATEST = {"auto.register.schemas": False, "use.latest.version": True}
+
+
+@cache
+def _app(registration: str) -> onceflow.App:
+    """An app for all tests of a process: its registry reads the machine's certificates."""
+    registry = {"schema_registry": "mock://tests", "schema_registration": registration}
+    return onceflow.App("exchange", **registry)
+
+
+_numbers = count()
+
+
+class Ours:
+    """The values of one topic, as agents send and get them.
+
+    Args:
+        kind: the format, as the registry names it.
+        schema: that is registered for the topic; None lets the class do that.
+        model: the class of the values; None for mappings.
+        references: texts of schemas that it refers to, by their names.
+    """
+
+    def __init__(
+        self,
+        kind: str,
+        schema: str | None,
+        model: type | None = None,
+        references: dict[str, str] | None = None,
+    ) -> None:
+        self.topic = f"exchange-{next(_numbers)}"
+        self.subject = f"{self.topic}-value"
+        app = _app("allow" if schema is None else "refuse")
+        topic = app.topic(self.topic, value_type=model, value_serializer=SERIALIZERS[kind])
+        self._schemas = context_of(app).schemas
+        self.client = self._schemas.registry._client
+        self.prefix = b""
+        if schema is not None:
+            known = []
+            for name, text in (references or {}).items():
+                subject = f"{self.topic}-{name}"
+                self.client.register_schema(subject, Schema(text, kind))
+                known.append(SchemaReference(name, subject, 1))
+            number = self.client.register_schema(self.subject, Schema(schema, kind, known))
+            self.prefix = of_number(number)
+        self._part = TopicSchemas.of(app, topic.schema, self.topic).values
+
+    def write(self, value: Any) -> bytes:
+        if self._part.write is None:
+            self._part.write = self._schemas.writer(self._part.wish())
+        return self._part.encode(value)
+
+    def read(self, value: bytes) -> Any:
+        for prefix in self._schemas.lacking([value]):
+            self._schemas.learn(prefix)
+        return self._part.decode(value)
+
+
+class Confluent:
+    """Confluent's serializers for Python, with the registry and the schema of `Ours`."""
+
+    def __init__(self, kind: str, ours: Ours) -> None:
+        self._context = SerializationContext(ours.topic, MessageField.VALUE)
+        if kind == "AVRO":
+            self._write = AvroSerializer(ours.client, conf=LATEST)
+            self._read = AvroDeserializer(ours.client)
+        else:
+            # Its checks calculate with floats, and ask the network for schemas with an "$id".
+            conf = {"validate": False}
+            self._write = JSONSerializer(None, ours.client, conf=LATEST | conf)
+            self._read = JSONDeserializer(None, schema_registry_client=ours.client, conf=conf)
+
+    def write(self, value: Any) -> bytes:
+        return self._write(value, self._context)
+
+    def read(self, value: bytes) -> Any:
+        return self._read(value, self._context)

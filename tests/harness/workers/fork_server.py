@@ -1,0 +1,195 @@
+"""Starts Python processes as forks of one that has imported Faust and the engine.
+
+A test run starts a hundred workers, and each would import them for a second of processor time. This
+file is also the program of the process that forks. It has one thread, so that a fork is whole.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import json
+import os
+import runpy
+import select
+import signal
+import subprocess
+import sys
+import tempfile
+from contextlib import suppress
+from functools import cache
+from importlib import import_module
+from pathlib import Path
+
+from harness.waiting import until
+
+IMPORTED = (
+    "faust.cli.faust",
+    "onceflow.engine.adapter.worker",
+    "onceflow.cli.meta_serve",
+    # A worker imports these later, when it creates its application and its sinks.
+    "faust.app",
+    "faust.assignor.partition_assignor",
+    "faust.tables.sets",
+    "faust.web.drivers.aiohttp",
+    "psycopg",
+    "pymysql",
+)
+
+PR_SET_PDEATHSIG = 1
+"""From Linux's <sys/prctl.h>."""
+
+
+def script(name):
+    """Where a command is installed."""
+    return str(Path(sys.executable).with_name(name))
+
+
+class Started:
+    """A Python script that was started, with its arguments; it ends with the tests."""
+
+    def __init__(self, command, *, env, cwd, log, pid_file, error_log=None):
+        self._pid_file = pid_file
+        self._code_file = pid_file.with_suffix(".code")
+        request = {
+            "command": command,
+            "env": env,
+            "cwd": str(cwd),
+            "log": str(log),
+            "error_log": str(error_log or log),
+            "pid_file": str(pid_file),
+            "code_file": str(self._code_file),
+        }
+        nursery().stdin.write(json.dumps(request).encode() + b"\n")
+
+    @property
+    def returncode(self):
+        """The exit code, the number for a signal; None while it runs."""
+        return int(self._code_file.read_text()) if self._code_file.exists() else None
+
+    @property
+    def is_running(self):
+        return self.returncode is None
+
+    @property
+    def pid(self):
+        until(lambda: self._pid_file.exists() or not self.is_running)
+        return int(self._pid_file.read_text())
+
+    def send_signal(self, number):
+        """Send a signal, if it runs."""
+        # It may end at any moment; as long as it is not collected, nobody else has its number.
+        with suppress(ProcessLookupError):
+            if self.is_running:
+                os.kill(self.pid, number)
+
+    def wait(self, told=str):
+        """Wait for the end; the exit code."""
+        until(lambda: not self.is_running, told)
+        return self.returncode
+
+
+def run_script(command, *, env=None, cwd=None):
+    """Run a Python script in a fork, like ``subprocess.run`` with captured text output."""
+    with tempfile.TemporaryDirectory() as name:
+        stdout, stderr, pid_file = (Path(name, each) for each in ("stdout", "stderr", "script.pid"))
+        stdout.touch()
+        stderr.touch()
+        process = Started(
+            command,
+            env=dict(env or os.environ),
+            cwd=cwd or Path.cwd(),
+            log=stdout,
+            error_log=stderr,
+            pid_file=pid_file,
+        )
+        try:
+            process.wait(stderr.read_text)
+        finally:
+            # The forking process writes into the directory until the script has exited.
+            process.send_signal(signal.SIGKILL)
+            code = process.wait()
+        return subprocess.CompletedProcess(command, code, stdout.read_text(), stderr.read_text())
+
+
+@cache
+def nursery():
+    """The process that forks; it ends when the tests close its input, however they end."""
+    # Workers import the same onceflow as the tests, also if PYTHONPATH selects another copy.
+    paths = str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")
+    return subprocess.Popen(
+        [sys.executable, "-m", "harness.workers.fork_server"],
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))},
+        stdin=subprocess.PIPE,
+        bufsize=0,
+        start_new_session=True,
+    )
+
+
+def write(path, number):
+    """Write a file that is either whole or not there."""
+    partial = Path(path).with_suffix(".part")
+    partial.write_text(str(number))
+    partial.rename(path)
+
+
+def become(request, libc):
+    """Be the process that was asked for."""
+    libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    os.setsid()
+    signal.set_wakeup_fd(-1)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    log, errors = (os.open(request[key], os.O_WRONLY | os.O_APPEND) for key in ("log", "error_log"))
+    for number, to in ((os.open(os.devnull, os.O_RDONLY), 0), (log, 1), (errors, 2)):
+        os.dup2(number, to)
+    os.environ.clear()
+    os.environ.update(request["env"])
+    os.chdir(request["cwd"])
+    sys.argv = request["command"]
+    added = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    sys.path[:2] = [str(Path(sys.argv[0]).parent), request["cwd"], *added]
+    runpy.run_path(sys.argv[0], run_name="__main__")
+
+
+def main():
+    """Fork for each line of the input; write what became of each child."""
+    libc = ctypes.CDLL(None)
+    ended, tell = os.pipe()
+    os.set_blocking(tell, False)
+    signal.set_wakeup_fd(tell)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    code_files = {}
+    rest = b""
+    while True:
+        readable, _, _ = select.select([0, ended], [], [])
+        if ended in readable:
+            os.read(ended, 4096)
+            for pid in list(code_files):
+                # Looked at first: as long as it is not collected, nobody else gets its number.
+                status = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+                if status is not None:
+                    write(code_files.pop(pid), status.si_status)
+                    os.waitpid(pid, 0)
+        if 0 in readable:
+            read = os.read(0, 1 << 20)
+            if not read:
+                return
+            *lines, rest = (rest + read).split(b"\n")
+            for request in map(json.loads, lines):
+                pid = os.fork()
+                if not pid:
+                    os.close(ended)
+                    os.close(tell)
+                    become(request, libc)
+                    return
+                code_files[pid] = request["code_file"]
+                write(request["pid_file"], pid)
+
+
+if __name__ == "__main__":
+    gc.disable()
+    for module in IMPORTED:
+        import_module(module)
+    gc.freeze()
+    gc.enable()
+    main()

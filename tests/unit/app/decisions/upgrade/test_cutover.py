@@ -1,0 +1,55 @@
+"""Which windows each version of a blue/green upgrade emits."""
+
+from __future__ import annotations
+
+from random import Random
+
+from onceflow.decisions.upgrade.cutover import (
+    Closed,
+    Windows,
+    counted_twice_ms,
+)
+
+
+def ends(clock_ms, windows):
+    """The ends of the windows that are closed at a clock."""
+    return {
+        end_ms
+        for end_ms in range(windows.step_ms, 2_000, windows.step_ms)
+        if end_ms + windows.lag_ms <= clock_ms
+    }
+
+
+def test_no_time_is_missing_between_the_windows_of_two_versions():
+    random, twice = Random(5), 0
+    for _ in range(2_000):
+        old = Windows(random.choice((0, 30, 50)), random.choice((40, 50, 100)))
+        new = Windows(random.choice((0, 30, 70)), random.choice((20, 40, 50, 100, 200)))
+        clocks_ms = {number: random.randrange(200, 1_200) for number in range(2)}
+        closed = Closed(old, 2, clocks_ms)
+        for number, clock_ms in clocks_ms.items():
+            by_old = ends(clock_ms, old)
+            bound_ms = closed.bound_ms(number, 2, new)
+            by_new = ends(10_000, new) - ends(bound_ms, new)
+            begins_ms, last_ms = min(by_new) - new.step_ms, max(by_old, default=0)
+            assert begins_ms <= last_ms, "time that nobody tells"
+            if old == new:
+                assert begins_ms == last_ms
+            twice += begins_ms < last_ms
+    assert twice > 100, "windows that do not end together were not tried"
+
+
+def test_a_moment_at_which_windows_end_together():
+    five, ten = Windows(0, 300_000), Windows(0, 600_000)
+    assert counted_twice_ms(Closed(five, 1, {0: 727_000}), ten) == 0  # up to 600
+    assert counted_twice_ms(Closed(five, 1, {0: 927_000}), ten) == 300_000
+    assert counted_twice_ms(Closed(ten, 1, {0: 727_000}), five) == 0
+    assert counted_twice_ms(Closed(ten, 2, {0: 727_000}), five) == 0, "one has not begun"
+
+
+def test_with_another_number_of_partitions_the_slowest_decides():
+    closed = Closed(Windows(0, 100), 2, {0: 350, 1: 720})
+    assert closed.bound_ms(1, 2, Windows(10, 100)) == 710
+    assert closed.bound_ms(1, 3, Windows(10, 100)) == 310
+    assert Closed(Windows(0, 100), 2, {0: 350}).bound_ms(0, 3, Windows(0, 100)) is None
+    assert closed.with_others(Closed(Windows(0, 100), 2, {0: 400})).clocks_ms == {0: 400, 1: 720}

@@ -1,0 +1,242 @@
+"""Questions and answers: who waits, who is told, and what the gate lets through meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+import types
+
+import faust
+import pytest
+from faust.agents.replies import BarrierState, ReplyPromise
+
+import onceflow
+from onceflow.engine.adapter.replies import ReplyConsumer
+from onceflow.engine.adapter.router import Router
+from onceflow.engine.execution.gate import Cursor, Gate
+from onceflow.engine.execution.stream_reader import Batch
+from onceflow.errors import ConfigError, OutcomeUnknown, Unreachable
+from onceflow.ids import Partition, Stamp
+from onceflow.kafka.records import Run
+from onceflow.limits import REPLY_TOPICS_KEPT
+from onceflow.testing import TopologyDriver
+
+ASKED = Partition("asked", 0)
+OTHER = Partition("other", 0)
+
+
+class Channel:
+    """A reply topic: a queue of replies."""
+
+    def __init__(self, *, failing=False):
+        self.replies, self.declared, self.failing = asyncio.Queue(), 0, failing
+
+    async def maybe_declare(self):
+        self.declared += 1
+        await asyncio.sleep(0)
+        if self.failing:
+            raise Unreachable("nobody there")
+
+    async def stream(self):
+        while True:
+            yield await self.replies.get()
+
+    def answer(self, correlation_id, value):
+        reply = types.SimpleNamespace(correlation_id=correlation_id, value=value)
+        self.replies.put_nowait(reply)
+
+
+@pytest.fixture
+def app():
+    return faust.App("asking", broker="onceflow://localhost:1")
+
+
+@pytest.fixture
+async def consumer(app):
+    made = ReplyConsumer(app)
+    made.channel = Channel()
+    made._reply_topic = lambda name: made.channel
+    yield made
+    for future in made._fetchers.values():
+        future.cancel()
+
+
+async def test_a_reply_reaches_who_asked_and_is_forgotten(consumer):
+    promise = ReplyPromise("here", "1")
+    await consumer.add("1", promise)
+    consumer.channel.answer("unknown", 0)
+    consumer.channel.answer("1", 42)
+    consumer.channel.answer("1", 43)
+    assert await promise == 42
+    assert not consumer._waiting
+
+
+class Priced(faust.Record):
+    cents: int
+
+
+async def test_odd_replies_leave_the_others_alone(consumer):
+    promises = [ReplyPromise("here", each) for each in "12"]
+    for promise in promises:
+        await consumer.add(promise.correlation_id, promise)
+    for number in (["1"], {}, None, 1):
+        consumer.channel.answer(number, 0)
+    consumer.channel.answer("1", {"__faust": {"ns": Priced._options.namespace}})
+    consumer.channel.answer("2", {"__faust": {"ns": "unknown"}})
+    with pytest.raises(TypeError, match="cents"):
+        await promises[0]
+    assert await promises[1] == {"__faust": {"ns": "unknown"}}
+
+
+@pytest.mark.parametrize("name", ["two words", "..", "x" * 250, "ü"])
+@pytest.mark.parametrize("is_reply", [True, False])
+async def test_a_record_that_names_a_topic_which_cannot_be_is_given_up(name, is_reply, tmp_path):
+    asked = onceflow.App("asked", topic_partitions=1)
+    orders = asked.topic("orders", value_serializer="json")
+
+    @asked.agent(orders)
+    async def answer(stream):
+        async for order in stream:
+            if not is_reply:
+                await asked.topic(order).send(value=1)
+            yield order
+
+    headers = {"Faust-Ag-ReplyTo": name.encode(), "Faust-Ag-CorrelationId": b"1"}
+    async with TopologyDriver(asked, tmp_path) as driver:
+        await driver.feed("orders", name, headers=headers if is_reply else None)
+        await driver.feed("orders", "fine")
+        await driver.settle()
+        [letter] = driver.outputs("asked-dead-letter")
+        assert b"is not a valid topic name" in dict(letter.headers)["onceflow-error"]
+
+
+@pytest.mark.parametrize(
+    ("place", "why"),
+    [
+        ({"topic": None}, "must be strings"),
+        ({"topic": ["copies"]}, "must be strings"),
+        ({"partition": 2}, "partition count is 2 (partitions are numbered from 0)"),
+        ({"partition": -2}, "partition count is 2 (partitions are numbered from 0)"),
+        ({"partition": "1"}, "TypeError"),
+    ],
+)
+async def test_a_record_that_says_where_to_send_it_is_given_up_where_nothing_is(
+    place, why, tmp_path
+):
+    app = onceflow.App("placed", topic_partitions=2, on_error="dead_letter")
+
+    @app.agent(app.topic("orders", value_serializer="json"))
+    async def pass_on(stream):
+        async for order in stream:
+            topic = app.topic(order.get("topic", "copies"), value_type=int)
+            await topic.send(value=1, partition=order.get("partition"))
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for order in (place, {"partition": 1}, {"partition": -1}):
+            await driver.feed("orders", order)
+        await driver.settle()
+        [letter] = driver.outputs("placed-dead-letter")
+        assert why in dict(letter.headers)["onceflow-error"].decode()
+        assert len(driver.outputs("copies")) == 2
+
+
+async def test_a_reply_topic_is_made_once_for_many_questions(consumer):
+    promises = [ReplyPromise("here", str(n)) for n in range(5)]
+    await asyncio.gather(*(consumer.add(p.correlation_id, p) for p in promises))
+    assert consumer.channel.declared == 1
+
+
+async def test_asking_again_after_kafka_was_away_works(consumer):
+    consumer.channel = Channel(failing=True)
+    with pytest.raises(Unreachable):
+        await consumer.add("1", ReplyPromise("here", "1"))
+    consumer.channel = Channel()
+    await consumer.add("2", ReplyPromise("here", "2"))
+
+
+async def test_who_waits_for_a_question_that_was_not_sent_is_told(consumer):
+    promise, barrier = ReplyPromise("here", "1"), BarrierState("here")
+    await consumer.add("1", promise)
+    await consumer.add("2", barrier)
+    consumer.fail("1", OutcomeUnknown("perhaps"))
+    with pytest.raises(OutcomeUnknown):
+        await promise
+    consumer.fail_all(Unreachable("gone"))
+    with pytest.raises(Unreachable):
+        await barrier
+
+
+async def test_answer_topics_are_kept_within_a_bound(consumer):
+    consumer._reply_topic = lambda name: name
+    for n in range(REPLY_TOPICS_KEPT + 1):
+        assert consumer.answer_topic(str(n)) == str(n)
+    assert len(consumer.answering) <= REPLY_TOPICS_KEPT
+
+
+def batch_of(partition, offsets, stamp):
+    run = Run(partition, offsets, [], [], [], None, 0, 0)
+    return Batch(run, stamp, 1)
+
+
+@pytest.fixture
+def gate():
+    made = Gate(Stamp(1, 1))
+    for partition in (OTHER, ASKED):
+        cursor = Cursor(made, lambda batch: None)
+        made.add(cursor)
+        cursor.done[partition] = 10
+    made.open()
+    return made
+
+
+@pytest.mark.parametrize("was_read", [True, False])
+async def test_a_closing_gate_lets_the_asked_topic_flow_until_the_answer_came(gate, was_read):
+    asking, answers = gate.cursors
+    asking.in_progress = 1
+    if not was_read:
+        answers.done.clear()
+    gate.close([OTHER, ASKED])
+    with gate.answering("asked"):
+        answers.push(batch_of(ASKED, [10, 11], gate.stamp))
+        assert answers.ready_batch() is not None
+        answers.index = 2
+        answers.finish(answers.batch)
+        asking.in_progress = 0
+        assert not gate.is_drained()
+    assert gate.is_drained()
+    assert gate.committable() == {OTHER: 10, ASKED: 12}
+
+
+async def test_other_topics_do_not_flow_while_an_answer_is_awaited(gate):
+    asking, _ = gate.cursors
+    gate.close([OTHER, ASKED])
+    with gate.answering("asked"):
+        asking.push(batch_of(OTHER, [10], gate.stamp))
+        assert asking.ready_batch() is None
+
+
+async def test_a_reader_that_waits_for_the_opening_looks_again_when_it_is_asked(gate):
+    _, answers = gate.cursors
+    waiting = batch_of(ASKED, [10], gate.stamp)
+    answers.push(waiting)
+    answers.ready_batch()
+    gate.close([OTHER, ASKED])
+    admitted = asyncio.ensure_future(gate.admits(answers, waiting))
+    await asyncio.sleep(0)
+    assert not admitted.done()
+    with gate.answering("asked"):
+        assert await admitted is False
+        assert await gate.admits(answers, waiting)
+
+
+@pytest.mark.parametrize(
+    ("question", "arguments"),
+    [
+        ("table_metadata", ("table",)),
+        ("tables_metadata", ()),
+        ("external_topics_metadata", ()),
+    ],
+)
+def test_the_workers_of_a_table_are_not_told(app, question, arguments):
+    assert isinstance(app.router, Router)
+    with pytest.raises(ConfigError, match="GlobalTable"):
+        getattr(app.router, question)(*arguments)

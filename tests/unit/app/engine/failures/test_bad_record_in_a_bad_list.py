@@ -1,0 +1,47 @@
+"""A list fails once, and another agent fails for good on a record in the middle of it."""
+
+from __future__ import annotations
+
+import pytest
+
+import onceflow
+from harness.driver.gapped_log import stretch
+from onceflow.testing import TopologyDriver
+
+RECORDS, BAD = 12, 4
+
+
+@pytest.mark.parametrize("step", [1, 2, 3])
+async def test_the_bad_record_comes_to_its_end_although_what_is_before_it_is_suspect(
+    tmp_path, monkeypatch, step
+):
+    stretch(monkeypatch, "numbers", step)
+    app = onceflow.App("nested", topic_partitions=1, retry_backoff_ms=0, retries_max=1)
+    numbers = app.topic("numbers", value_type=int)
+    copies, listed = app.topic("copies", value_type=int), app.topic("listed", value_type=int)
+    failed = []
+
+    @app.agent(numbers)
+    async def take_lists(stream):
+        async for found in stream.take(RECORDS, within=0.01):
+            if not failed:
+                failed.append(found)
+                raise ValueError(found)
+            for number in found:
+                await listed.send(value=number)
+
+    @app.agent(numbers)
+    async def copy(stream):
+        async for number in stream:
+            if number == BAD and failed:
+                raise ValueError(number)
+            await copies.send(value=number)
+
+    async with TopologyDriver(app, tmp_path, settle_s=10) as driver:
+        for number in range(RECORDS):
+            await driver.feed("numbers", number)
+        await driver.settle()
+        assert [int(each.value) for each in driver.outputs("listed")] == [*range(RECORDS)]
+        copied = [int(each.value) for each in driver.outputs("copies")]
+        assert copied == [each for each in range(RECORDS) if each != BAD]
+        assert [int(each.value) for each in driver.outputs("nested-dead-letter")] == [BAD]

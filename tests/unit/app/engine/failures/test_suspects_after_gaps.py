@@ -1,0 +1,93 @@
+"""A failing record is reached although nothing has the offsets before it, or nothing came yet."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import onceflow
+from harness.driver.gapped_log import stretch
+from onceflow.decisions.commit import events as ev
+from onceflow.decisions.error_policy import (
+    Failure,
+    FailureKind,
+    FailureOptions,
+    FailurePolicy,
+    ReadUpTo,
+)
+from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.ids import Partition
+from onceflow.testing import TopologyDriver
+from onceflow.testing.memory_clients import MemoryPoll
+
+BAD = 7
+
+
+async def outcome(app, tmp_path):
+    """Feed ten numbers; returns what was copied, and how many records became dead letters."""
+    async with TopologyDriver(app, tmp_path) as driver:
+        for number in range(10):
+            await driver.feed("numbers", number, partition=0)
+        await driver.settle()
+        copied = sorted(int(each.value) for each in driver.outputs("copies"))
+        return copied, len(driver.outputs(f"{app.conf.id}-dead-letter"))
+
+
+@pytest.mark.parametrize("step", [1, 2, 5])
+async def test_a_record_that_fails_after_a_gap_stops_nobody(tmp_path, monkeypatch, step):
+    stretch(monkeypatch, "numbers", step)
+    app = onceflow.App("gaps", topic_partitions=1, retry_backoff_ms=1)
+    copies = app.topic("copies", value_type=int)
+
+    @app.agent(app.topic("numbers", value_type=int))
+    async def copy(stream):
+        async for number in stream:
+            if number == BAD:
+                raise ValueError(number)
+            await copies.send(value=number)
+
+    assert await outcome(app, tmp_path) == ([*range(BAD), 8, 9], 1)
+
+
+async def test_a_suspect_whose_run_has_not_come_yet_is_waited_for(tmp_path, monkeypatch):
+    app = onceflow.App("late", topic_partitions=1, retry_backoff_ms=1, run_records=5)
+    copies = app.topic("copies", value_type=int)
+    runtime = runtime_of(app)
+    deliver = MemoryPoll._deliver
+    held_s = []
+
+    def late(poll):
+        """Let the run after the one before the suspect come only after another epoch."""
+        loop = asyncio.get_running_loop()
+        if held_s and loop.time() < held_s[0]:
+            poll._is_due = False
+            return
+        deliver(poll)
+        if isinstance(runtime.inflow.isolation.plan, ReadUpTo) and not held_s:
+            held_s.append(loop.time() + 0.05)
+            loop.call_later(0.01, runtime.inbox.post, ev.CommitDue(ev.CommitReason.INTERVAL))
+            loop.call_later(0.06, poll._deliver_soon)
+
+    monkeypatch.setattr(MemoryPoll, "_deliver", late)
+
+    @app.agent(app.topic("numbers", value_type=int))
+    async def copy(stream):
+        async for batch in stream.batches():
+            found = [int(value) for value in batch.values]
+            if BAD in found:
+                raise ValueError(found)
+            for number in found:
+                await copies.send(value=number)
+
+    assert await outcome(app, tmp_path) == ([*range(BAD), 8, 9], 1)
+    assert held_s
+
+
+def test_a_range_whose_count_includes_gaps_shrinks_to_one_record():
+    """An agent that reads in several tasks is blamed for a range of offsets, gaps included."""
+    policy, orders, tried = FailurePolicy({}, FailureOptions()), Partition("orders", 0), []
+    for _ in range(4):
+        policy.record_failed(Failure(orders, 0, 16, 16, "agent", FailureKind.TOO_SLOW, "hangs"))
+        tried.append(policy.plan({orders: 0}, {orders: 0}).records)
+    assert tried == [8, 4, 2, 1]

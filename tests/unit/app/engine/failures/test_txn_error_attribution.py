@@ -1,0 +1,403 @@
+"""What becomes of records of which a broker refuses something after it was produced."""
+
+from __future__ import annotations
+
+import pytest
+from confluent_kafka import KafkaError
+
+import onceflow
+from onceflow.engine.failures import txn_error_attribution
+from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.errors import ConfigError, SerializationError, TransactionAborted
+from onceflow.kafka.broker_probe import TopicFacts
+from onceflow.kafka.errors import classify
+from onceflow.kafka.producer import EndOutcome, EndResult
+from onceflow.testing import TopologyDriver
+from onceflow.testing.driver import WorkerFailed
+from onceflow.testing.memory_clients import MemoryTransactions, makers
+
+WORDS = ["one", "two", "three", "large", "five", "six", "seven"]
+
+
+class Refusing(MemoryTransactions):
+    """Refuses batches as a broker does: one record too many spoils all that stand beside it."""
+
+    code = KafkaError.MSG_SIZE_TOO_LARGE
+
+    def __init__(self, log):
+        super().__init__(log)
+        self.error = None
+
+    def flush(self, timeout_s):
+        bad = {e.topic for e in self._entries if self.refuses(e)}
+        for index, entry in enumerate(self._entries):
+            if entry.topic in bad and index in self._reports:
+                self._reports[index](KafkaError(self.code), None)
+        if bad:
+            reason = f"ProduceRequest for {min(bad)} [0] with 7 message(s) failed"
+            error = KafkaError(self.code, reason, False, False, True)
+            self.error = classify(error, "transaction")
+
+    def refuses(self, entry):
+        return len(entry.value or b"") > 100 and not entry.topic.endswith("in")
+
+    def explain(self):
+        return self.error
+
+    def commit_transaction(self, timeout_s):
+        if self.error is not None:
+            return EndResult(EndOutcome.ABORTABLE, False, 0.0, self.error)
+        return super().commit_transaction(timeout_s)
+
+    def abort_transaction(self, timeout_s):
+        self.error = None
+        return super().abort_transaction(timeout_s)
+
+
+class Sparing(Refusing):
+    """Takes dead letters with coordinates alone."""
+
+    def refuses(self, entry):
+        return (entry.topic.endswith("dead-letter") and entry.value is not None) or (
+            super().refuses(entry)
+        )
+
+
+class Closed(Refusing):
+    """Takes no dead letters at all."""
+
+    def refuses(self, entry):
+        return entry.topic.endswith("dead-letter") or super().refuses(entry)
+
+
+class Quick(Refusing):
+    """Refuses while the epoch is still open, after which its transaction takes nothing more."""
+
+    def produce(self, *record, **options):
+        if self.error is not None:
+            raise TransactionAborted("the transaction takes nothing more")
+        super().produce(*record, **options)
+        self.flush(0)
+
+
+class Small(Refusing):
+    """The client itself refuses large records, as librdkafka does above ``message.max.bytes``."""
+
+    def produce(self, topic, value, *rest, **options):
+        if len(value or b"") > 100:
+            error = KafkaError(KafkaError.MSG_SIZE_TOO_LARGE)
+            raise classify(error, f"produce to {topic}")
+        super().produce(topic, value, *rest, **options)
+
+    def produce_many(self, topic, partition, keys, values):
+        for key, value in zip(keys, values, strict=True):
+            self.produce(topic, value, key, partition)
+        return len(keys)
+
+
+class Forbidding(Refusing):
+    """Takes nothing for a topic that we may not write to."""
+
+    code = KafkaError.TOPIC_AUTHORIZATION_FAILED
+
+
+async def refuse(driver, app, kind=Refusing):
+    """Let both producers of a driven app be of a kind."""
+    plain, clients = makers(driver._log), runtime_of(app).clients
+    clients.makers = plain._replace(transactional=lambda *_: kind(driver._log))
+    for _ in range(2):
+        clients.take_turns()
+        await clients.replace_producer()
+    clients.transaction.begin()
+    runtime_of(app).sender.begin(clients.transaction)
+
+
+def shop(**settings):
+    """An app that copies words; one of them becomes larger than its topics take."""
+    app = onceflow.App("shop", topic_partitions=1, retry_backoff_ms=1, **settings)
+    words = app.topic("in", key_type=str, value_type=str)
+    copies = app.topic("copies", value_type=str)
+    seen = app.topic("seen", value_type=str)
+    state = app.Table("state", default=str)
+    app.large_rows = False
+
+    @app.agent(words)
+    async def copy(stream):
+        async for word in stream:
+            is_large = word.startswith("large")
+            await copies.send(value=word * 100 if is_large and not app.large_rows else word)
+            state[word] = word * 100 if is_large and app.large_rows else word
+
+    @app.agent(words)
+    async def see(stream):
+        async for word in stream:
+            await seen.send(value=word)
+
+    return app
+
+
+async def test_records_of_a_batch_are_found_like_any_other(tmp_path):
+    app = onceflow.App("lines", topic_partitions=1, on_error="dead_letter", retry_backoff_ms=1)
+    copies = app.topic("copies", value_type=str)
+
+    @app.agent(app.topic("in", key_type=bytes, value_type=bytes))
+    async def copy(stream):
+        async for batch in stream.batches():
+            await copies.send_batch(
+                [word * 100 if word == b"large" else word for word in batch.values]
+            )
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await refuse(driver, app)
+        await driver.feed_many("in", [(None, word.encode()) for word in WORDS])
+        await driver.settle()
+        assert values(driver, "copies") == [word for word in WORDS if word != "large"]
+        assert [letter.value for letter in driver.outputs("lines-dead-letter")] == [b"large"]
+
+
+def values(driver, topic):
+    return [record.value.decode().strip('"') for record in driver.outputs(topic)]
+
+
+@pytest.mark.parametrize("kind", [Refusing, Small])
+@pytest.mark.parametrize("large_rows", [False, True], ids=["send", "changelog"])
+async def test_the_record_to_blame_is_found_and_only_its_agent_gives_it_up(
+    tmp_path, large_rows, kind
+):
+    app = shop(on_error="dead_letter")
+    app.large_rows = large_rows
+    async with TopologyDriver(app, tmp_path) as driver:
+        await refuse(driver, app, kind)
+        await driver.feed_many("in", [(None, word) for word in WORDS])
+        await driver.settle()
+        assert values(driver, "copies") == [word for word in WORDS if word != "large"]
+        assert values(driver, "seen") == WORDS
+        [letter] = driver.outputs("shop-dead-letter")
+        assert letter.value == b'"large"'
+        assert b"MSG_SIZE_TOO_LARGE" in dict(letter.headers)["onceflow-error"]
+
+
+async def test_the_first_record_of_a_partition_is_given_up_like_any_other(tmp_path):
+    """Its epoch also notes that the partition moves on, into a transaction that takes no more."""
+    app = onceflow.App("first", topic_partitions=1, on_error="dead_letter", retry_backoff_ms=1)
+
+    @app.agent(app.topic("in", key_type=str, value_type=str))
+    async def copy(stream):
+        async for word in stream:
+            await app.topic("copies", value_type=str).send(value=word * 100)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await refuse(driver, app, Quick)
+        await driver.feed("in", "large")
+        await driver.settle()
+        [letter] = driver.outputs("first-dead-letter")
+        assert letter.value == b'"large"'
+
+
+async def test_a_row_that_nobody_is_known_to_have_written_holds_nobody_up(tmp_path):
+    app = onceflow.App("hidden", topic_partitions=1, on_error="dead_letter", retry_backoff_ms=1)
+    words = app.topic("in", key_type=str, value_type=str)
+    state = {"of": app.Table("state", default=str)}
+
+    async def write(stream):
+        async for word in stream:
+            state["of"][word] = word * 100 if word == "large" else word
+
+    async def see(stream):
+        async for _ in stream:
+            pass
+
+    for agent in (write, see):
+        app.agent(words)(agent)
+    async with TopologyDriver(app, tmp_path) as driver:
+        await refuse(driver, app)
+        await driver.feed_many("in", [(None, word) for word in WORDS])
+        await driver.settle()
+        assert driver.table("state") == {word: word for word in WORDS if word != "large"}
+
+
+async def test_a_policy_of_stop_leaves_with_the_record(tmp_path):
+    app = shop(on_error="stop")
+    async with TopologyDriver(app, tmp_path) as driver:
+        await refuse(driver, app)
+        await driver.feed_many("in", [(None, word) for word in WORDS])
+        with pytest.raises(WorkerFailed, match=r"copy failed on in\[0\] offset 3"):
+            await driver.settle()
+
+
+async def test_a_dead_letter_that_is_refused_goes_without_its_content(tmp_path):
+    app = shop(on_error="dead_letter")
+    async with TopologyDriver(app, tmp_path) as driver:
+        await refuse(driver, app, Sparing)
+        await driver.feed("in", "large")
+        await driver.settle()
+        [letter] = driver.outputs("shop-dead-letter")
+        assert letter.value is None
+        assert dict(letter.headers)["onceflow-offset"] == b"0"
+
+
+class Spoilt(Refusing):
+    """Refuses what a timer sends just before the first dead letter."""
+
+    timers = 1
+
+    def produce(self, topic, *record, **options):
+        if topic.endswith("dead-letter") and Spoilt.timers:
+            Spoilt.timers -= 1
+            self.error = classify(KafkaError(self.code, "", False, False, True), "transaction")
+            raise TransactionAborted("the transaction takes nothing more")
+        super().produce(topic, *record, **options)
+
+
+async def test_a_dead_letter_waits_for_the_next_epoch_if_this_one_takes_nothing_more(tmp_path):
+    app = onceflow.App("late", topic_partitions=1, on_error="dead_letter", retry_backoff_ms=1)
+
+    @app.agent(app.topic("in", key_type=str, value_type=str))
+    async def fail(stream):
+        async for word in stream:
+            raise ValueError(word)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await refuse(driver, app, Spoilt)
+        await driver.feed("in", "bad")
+        await driver.settle()
+        assert values(driver, "late-dead-letter") == ["bad"]
+        assert runtime_of(app).inflow.poll.flight.records == 0
+
+
+async def test_a_topic_that_takes_no_dead_letter_ends_the_worker(tmp_path):
+    app = shop(on_error="dead_letter")
+    async with TopologyDriver(app, tmp_path) as driver:
+        await refuse(driver, app, Closed)
+        await driver.feed("in", "large")
+        with pytest.raises(WorkerFailed, match="shop-dead-letter rejects every record"):
+            await driver.settle()
+
+
+async def test_a_missing_right_ends_the_worker_and_is_named(tmp_path, monkeypatch):
+    app = shop()
+
+    async def examined(_admin, names):
+        operations = {name: {"READ", *(["WRITE"] if name == "seen" else [])} for name in names}
+        return {n: TopicFacts(n, False, operations=frozenset(operations[n])) for n in names}
+
+    monkeypatch.setattr(txn_error_attribution, "examine_topics", examined)
+    async with TopologyDriver(app, tmp_path) as driver:
+        await refuse(driver, app, Forbidding)
+        await driver.feed("in", "large")
+        with pytest.raises(WorkerFailed, match="WRITE ACL is missing for: copies") as failed:
+            await driver.settle()
+        assert failed.value.exit_code == ConfigError.exit_code
+
+
+async def test_who_sends_without_a_record_is_told_and_nobody_is_blamed(tmp_path):
+    app = shop(on_error="dead_letter")
+    async with TopologyDriver(app, tmp_path) as driver:
+        await refuse(driver, app)
+        await driver.feed("in", "one")
+        sent = runtime_of(app).sender.send("copies", None, b"x" * 200)
+        with pytest.raises(SerializationError, match="send to copies"):
+            await driver.until(sent)
+        await driver.settle()
+        assert values(driver, "copies") == ["one"]
+        assert not driver.outputs("shop-dead-letter")
+
+
+async def test_timers_that_go_on_sending_protect_no_record(tmp_path, monkeypatch):
+    """Each attempt has a send of theirs in the batch that is refused for the record."""
+    app = shop(on_error="dead_letter")
+    async with TopologyDriver(app, tmp_path) as driver:
+        await refuse(driver, app)
+        sender = runtime_of(app).sender
+        begin = sender.begin
+
+        def begin_with_a_tick(transaction):
+            begin(transaction)
+            if not driver.outputs("shop-dead-letter"):
+                sender.send("copies", None, b"tick")
+
+        monkeypatch.setattr(sender, "begin", begin_with_a_tick)
+        await driver.feed("in", "large")
+        await driver.settle()
+        [letter] = driver.outputs("shop-dead-letter")
+        assert letter.value == b'"large"'
+
+
+class Crowded(Refusing):
+    """Refuses whole batches of records that it takes in smaller ones."""
+
+    flushes = 0
+
+    def flush(self, timeout_s):
+        Crowded.flushes += 1
+        super().flush(timeout_s)
+
+    def refuses(self, entry):
+        return entry.topic == "copies" and Crowded.flushes == 1
+
+
+async def test_what_is_refused_beside_others_is_sent_again_in_batches_that_fit(tmp_path):
+    app = shop(on_error="stop")
+    async with TopologyDriver(app, tmp_path) as driver:
+        await refuse(driver, app, Crowded)
+        Crowded.flushes = 0
+        driver._log._configs["copies"]["max.message.bytes"] = "50000"
+        await driver.feed("in", "one")
+        sent = runtime_of(app).sender.send("copies", None, b"tick")
+        await driver.until(sent)
+        await driver.settle()
+        assert sorted(values(driver, "copies")) == ["one", "tick"]
+        assert runtime_of(app).clients.batch_bytes < 50_000
+
+
+@pytest.mark.parametrize("kind", [Refusing, Quick])
+@pytest.mark.parametrize("timers", [0, 3])
+async def test_of_many_records_those_to_blame_are_given_up_and_no_other(tmp_path, kind, timers):
+    class OfCopies(kind):
+        def refuses(self, entry):
+            return entry.topic == "copies" and super().refuses(entry)
+
+    app = onceflow.App("many", topic_partitions=3, on_error="dead_letter", retry_backoff_ms=1)
+    copies = app.topic("copies", value_type=str)
+
+    @app.agent(app.topic("in", key_type=str, value_type=str))
+    async def copy(stream):
+        async for word in stream:
+            await copies.send(value=word * 100 if word.startswith("large") else word)
+
+    words = [f"{'large' if n in {3, 4, 17, 29} else 'small'}{n}" for n in range(30)]
+    async with TopologyDriver(app, tmp_path) as driver:
+        await refuse(driver, app, OfCopies)
+        await driver.feed_many("in", [(f"k{n % 5}", word) for n, word in enumerate(words)])
+        sender = runtime_of(app).sender
+        sent = [sender.send("copies", None, b"x" * 200) for _ in range(timers)]
+        await driver.settle()
+        for each in sent:
+            with pytest.raises(SerializationError):
+                await driver.until(each)
+        assert sorted(values(driver, "copies")) == sorted(w for w in words if "small" in w)
+        assert sorted(values(driver, "many-dead-letter")) == sorted(
+            w for w in words if "large" in w
+        )
+
+
+async def test_a_window_callback_that_sends_too_much_ends_the_worker(tmp_path):
+    app = onceflow.App("windows", topic_partitions=1)
+    copies = app.topic("copies", value_type=str)
+
+    async def closed(key, value):
+        await copies.send(value="x" * 200)
+
+    counts = app.Table("counts", default=int, on_window_close=closed).tumbling(10, expires=10)
+
+    @app.agent(app.topic("in", key_type=str, value_type=str))
+    async def count(stream):
+        async for word in stream:
+            counts[word] += 1
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await refuse(driver, app)
+        for second in (1_000, 2_000):
+            await driver.feed("in", "one", key="k", timestamp=second)
+        with pytest.raises(WorkerFailed, match="sent by on_window_close"):
+            await driver.settle()

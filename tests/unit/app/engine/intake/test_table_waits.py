@@ -1,0 +1,205 @@
+"""Records that wait until the tables that their agent looks at are as far."""
+
+from __future__ import annotations
+
+import json
+import random
+import time
+
+import duckdb
+import pyarrow as pa
+import pytest
+
+import onceflow
+from harness.driver.rebalancing import Rebalancing
+from onceflow.engine.intake.record_intake import HeldBy
+from onceflow.ids import Partition
+from onceflow.testing import TopologyDriver, WorkerFailed
+
+ORDERS = Partition("a-orders", 0)
+SQL = """
+select o.n, c.cents from o asof left join c on o.key = c.key and o.at >= c.at order by o.n
+"""
+
+
+def make_app(partitions=1, wait=5, **options):
+    """Return an app whose orders come before the changes of prices, wherever they can."""
+    app = onceflow.App("shop", topic_partitions=partitions, **options)
+    orders = app.topic("a-orders", key_type=str, value_serializer="json")
+    found = app.topic("found", key_type=str, value_serializer="json")
+    changes = app.topic("b-changes", key_type=str, value_serializer="json")
+    prices = app.Table("prices", history=86_400).follow(changes)
+    failing = {7}
+
+    @app.agent(orders, after=[prices], wait=wait)
+    async def value(stream):
+        async for event in stream.events():
+            if event.value in failing:
+                failing.discard(event.value)
+                raise RuntimeError("once")
+            price = prices[event.key].at(event.timestamp)
+            await found.send(key=event.key, value=[event.value, price])
+
+    return app
+
+
+def found(driver):
+    return sorted(json.loads(each.value) for each in driver.outputs("found"))
+
+
+def asof(orders, changes):
+    base = duckdb.connect(config={"threads": 1})
+    for name, given, last in (("o", orders, "n"), ("c", changes, "cents")):
+        columns = zip(*given, strict=True)
+        base.register(name, pa.table(dict(zip(("key", "at", last), columns, strict=True))))
+    return [list(row) for row in base.sql(SQL).fetchall()]
+
+
+@pytest.mark.parametrize(("partitions", "in_flight"), [(1, 200_000), (3, 200_000), (2, 400)])
+async def test_a_replay_equals_sql_though_all_orders_come_first(tmp_path, partitions, in_flight):
+    chance = random.Random(partitions)
+    changes = [(chance.choice("abcdef"), at, n) for n, at in enumerate(range(1000, 7000, 2))]
+    orders = [(chance.choice("abcdefg"), chance.randrange(1000, 7000), n) for n in range(1500)]
+    for at in range(0, len(changes), 50):  # up to 100 s out of order
+        changes[at : at + 50] = chance.sample(changes[at : at + 50], 50)
+    app = make_app(partitions, in_flight_records=in_flight, run_records=100)
+    inflow = app.transport.runtime.inflow
+    async with TopologyDriver(app, tmp_path) as driver:
+        paused = []
+        pause = inflow._pause
+        inflow._pause = lambda at, poll: (paused.append(at), pause(at, poll))
+        for key, at, n in orders:
+            await driver.feed("a-orders", n, key=key, timestamp=at)
+        for key, at, cents in changes:
+            await driver.feed("b-changes", cents, key=key, timestamp=at)
+        await driver.settle()
+        assert found(driver) == asof(orders, changes)
+        assert bool(paused) == (in_flight == 400), "only what is in flight is bounded"
+
+
+async def test_a_record_waits_for_its_time_or_as_long_as_it_may(tmp_path, caplog):
+    app = make_app(wait=30)
+    inflow = app.transport.runtime.inflow
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed("b-changes", 1, key="a", timestamp=1000)
+        await driver.settle()
+        # As if there were always more to read.
+        inflow.progress.has_ended_since = lambda *_: False
+        inflow.inputs[Partition("b-changes", 0)].end_offset = 1
+        await driver.feed("a-orders", 0, key="a", timestamp=1000)
+        await driver.settle()
+        assert found(driver) == [[0, 1]]
+        await driver.feed("a-orders", 1, key="a", timestamp=1001)
+        await driver.feed("a-orders", 2, key="a", timestamp=999)
+        await driver._process()
+        assert [at.waiting for at in inflow.held(HeldBy.TABLES)] == [2]
+        app.transport.runtime.measure()
+        metrics = app.transport.runtime.metrics.exposition().decode()
+        assert 'onceflow_records_waiting{topic="a-orders"} 2.0' in metrics
+        shown = {row.topic: row.why for row in app.transport.runtime.status._partitions()}
+        why = "waiting for a table materialized from b-changes[0]"
+        assert shown == {"a-orders": why, "b-changes": ""}
+        watch = app.transport.runtime.standstill
+        watch._look_at_lines({Partition("b-changes", 0): 17})
+        assert inflow.inputs[Partition("a-orders", 0)].moved == 17, (
+            "they stand only if the table does"
+        )
+        await driver.feed("b-changes", 5, key="a", timestamp=1001)
+        await driver.settle()
+        assert found(driver) == [[0, 1], [1, 5], [2, None]]
+        await driver.feed("a-orders", 3, key="a", timestamp=2000)
+        await driver._process()
+        assert len(found(driver)) == 3
+        assert "onceflow_waits_given_up_total{" not in metrics
+        driver._log.ahead_ms += 30_000
+        await driver.settle()
+        assert found(driver)[3:] == [[3, 5]]
+        metrics = app.transport.runtime.metrics.exposition().decode()
+        assert 'onceflow_waits_given_up_total{topic="a-orders"} 1.0' in metrics
+        assert "table_wait_over topic=a-orders waited_for=['b-changes'] waited_s=30" in caplog.text
+
+
+def at_end(topic, offset, **more):
+    """Return what a client tells that has delivered a topic up to its end."""
+    row = {"partition": 0, "desired": True, "fetchq_cnt": 0, "fetch_state": "active", "broker": 1}
+    row |= dict.fromkeys(("app_offset", "next_offset", "ls_offset", "hi_offset"), offset)
+    brokers = {"b": {"nodeid": 1, "state": "UP", "rxidle": 0}}
+    topics = {topic: {"topic": topic, "partitions": {"0": row}}}
+    return json.dumps({"brokers": brokers, "topics": topics, **more})
+
+
+async def test_the_end_of_a_table_is_reached_when_all_before_it_is_here(tmp_path):
+    app = make_app(wait=float("inf"))
+    inflow, group, changes = app.transport.runtime.inflow, Rebalancing(app), "b-changes"
+    async with TopologyDriver(app, tmp_path) as driver:
+        inflow.progress.has_ended_since, told = inflow.progress._is_told_since, []
+        inflow.poll.post_behind = lambda call, what: told.append((call, what))
+        await driver.feed("a-orders", 0, key="a", timestamp=1000)
+        await driver._process()
+        # The client tells the end, while the last change is on its way to a busy event loop.
+        inflow.progress.on_statistics(at_end(changes, 1))
+        inflow._look()
+        assert [at.waiting for at in inflow.held(HeldBy.TABLES)] == [1]
+        await driver.feed(changes, 5, key="a", timestamp=999)
+        await driver._process()
+        assert [at.waiting for at in inflow.held(HeldBy.TABLES)] == [1]
+        [(call, what)] = told
+        call(what)
+        await driver.settle()
+        assert found(driver) == [[0, 5]]
+        # What is told late of a partition that was lost says nothing of it when it comes back.
+        await group.revoke(Partition(changes, 0))
+        call(what)
+        assert not inflow.inputs
+
+
+async def test_an_end_from_before_the_record_came_says_nothing_of_it(tmp_path):
+    """As a busy worker may learn of it long after."""
+    app = make_app(wait=float("inf"))
+    inflow, changes = app.transport.runtime.inflow, "b-changes"
+    async with TopologyDriver(app, tmp_path) as driver:
+        inflow.progress.has_ended_since = inflow.progress._is_told_since
+        inflow.poll.post_behind = lambda call, what: call(what)
+        before_us = time.monotonic() * 1_000_000
+        await driver.feed("a-orders", 0, key="a", timestamp=1000)
+        await driver._process()
+        inflow.progress.on_statistics(at_end(changes, 0, ts=before_us))
+        inflow._look()
+        assert [at.waiting for at in inflow.held(HeldBy.TABLES)] == [1]
+        inflow.progress.on_statistics(at_end(changes, 0, ts=time.monotonic() * 1_000_000))
+        inflow._look()
+        assert inflow.held(HeldBy.TABLES) == []
+
+
+async def test_what_cannot_be_waited_for_is_refused(tmp_path):
+    def app_with(after, sends="elsewhere", wait=float("inf"), **options):
+        app = onceflow.App("shop", topic_partitions=2)
+        tables = {
+            "free": app.Table("free"),
+            "shared": app.GlobalTable("shared", key_type=str).follow("changes"),
+            "prices": app.Table("prices", key_type=str).follow("changes"),
+        }
+        target = app.topic(sends)
+
+        @app.agent(app.topic("orders", **options), after=tables[after], wait=wait)
+        async def value(stream):
+            async for _ in stream:
+                await target.send(value=b"")
+
+        return app
+
+    for number, (arguments, message) in enumerate(
+        {
+            ("free",): "after= accepts only tables that follow a topic",
+            ("shared",): "A GlobalTable is not accepted",
+            ("prices", "changes"): "sends to changes, which that table follows",
+            ("prices", "elsewhere", None): "wait=None is not a valid duration",
+            ("prices", "elsewhere", -1): "wait=-1 is not a valid duration",
+        }.items()
+    ):
+        with pytest.raises(WorkerFailed, match=message):
+            async with TopologyDriver(app_with(*arguments), tmp_path / str(number)):
+                pass
+    with pytest.raises(WorkerFailed, match="partition counts 3 and 2"):
+        async with TopologyDriver(app_with("prices", partitions=3), tmp_path / "counts"):
+            pass

@@ -1,0 +1,402 @@
+"""Where sends go: into the record's epoch, pending until a commit, or outside of transactions."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import types
+
+import pytest
+
+from onceflow.engine.execution.event import RecordEvent, RecordRef, current_event_ref
+from onceflow.engine.execution.gate import Cursor, Gate
+from onceflow.engine.execution.stream_reader import Batch
+from onceflow.engine.output.pending_sends import Accepted
+from onceflow.engine.output.sender import Sender
+from onceflow.errors import (
+    ApplicationEnded,
+    ConfigError,
+    OutcomeUnknown,
+    OutsideRecord,
+    SerializationError,
+    StaleAttempt,
+    TopologyError,
+)
+from onceflow.ids import Partition, Stamp
+from onceflow.kafka.errors import ProducerFull
+from onceflow.limits import PENDING_SENDS_MAX
+
+
+class Transaction:
+    """A producer that keeps what it was given, and reports deliveries when told."""
+
+    def __init__(self):
+        self.records, self.refusing, self.queued = [], None, 0
+
+    def produce(self, topic, value, key, partition, timestamp_ms, headers, on_delivery=None):
+        if self.refusing is not None:
+            raise self.refusing
+        self.records.append((topic, value, headers, on_delivery))
+
+    def poll(self):
+        self.refusing = None
+
+    def deliver(self):
+        for offset, (*_, on_delivery) in enumerate(self.records):
+            if on_delivery is not None:
+                message = types.SimpleNamespace(partition=lambda: 3, offset=lambda n=offset: n)
+                on_delivery(None, message)
+
+
+class Declarations:
+    def __init__(self):
+        self.existing, self.asked = {"out"}, []
+        self.compacted, self.behind_max_ms = {"latest"}, {"fresh": 3_600_000}
+        self.kept_ms, self.oldest_ms = {"fresh": 1_800_000}, {"fresh": 3_540_000}
+        self.retention_ms = {}
+        self.refused = {"gone": TopologyError("gone does not exist")}
+
+    def ensure_soon(self, topic):
+        self.asked.append(topic)
+
+    def timestamp_ahead_ms(self, topic):
+        return 10 * 3_600_000 if topic == "far" else 3_600_000
+
+
+class Plain:
+    def __init__(self):
+        self.sent, self.queued, self.refusing = [], 0, None
+
+    def send(self, topic, *rest):
+        if self.refusing is not None:
+            raise self.refusing
+        self.sent.append((topic, *rest))
+        future = asyncio.get_running_loop().create_future()
+        future.set_result(types.SimpleNamespace(topic=topic, number=1, offset=9))
+        return future
+
+
+@pytest.fixture
+def sender():
+    plain = Plain()
+    made = Sender(Gate(Stamp(1, 1)), lambda _: plain, Declarations())
+    made.in_worker = True
+    made.plain = plain
+    return made
+
+
+@pytest.fixture
+def record(sender):
+    """The record that is being processed while the test runs."""
+    run = types.SimpleNamespace(
+        partition=Partition("in", 0),
+        number=0,
+        offsets=[5],
+        values=[b"1"],
+        keys=[None],
+        headers=None,
+    )
+    channel = types.SimpleNamespace(cursor=Cursor(sender.gate, lambda batch: None))
+    event = RecordEvent(channel, Batch(run, sender.gate.stamp, 1), 0, None)
+    token = current_event_ref.set(RecordRef(event))
+    yield event
+    current_event_ref.reset(token)
+
+
+async def test_a_send_for_a_record_is_in_the_epoch_at_once(sender, record):
+    transaction = Transaction()
+    sender.begin(transaction)
+    sent = sender.send("out", b"k", b"v")
+    assert isinstance(sent, Accepted)
+    assert (await sent).offset == -1
+    assert [row[:2] for row in transaction.records] == [("out", b"v")]
+    assert sender.has_effects
+
+
+async def test_a_send_for_a_finished_record_is_refused(sender, record):
+    sender.begin(Transaction())
+    record.live = False
+    with pytest.raises(OutsideRecord, match="finished"):
+        sender.send("out", None, b"v")
+
+
+async def test_a_send_of_an_aborted_attempt_is_dropped(sender, record):
+    sender.begin(Transaction())
+    sender.gate.stamp = Stamp(1, 2)
+    with pytest.raises(StaleAttempt):
+        sender.send("out", None, b"v")
+
+
+async def test_a_full_queue_is_waited_for(sender, record):
+    transaction = Transaction()
+    sender.begin(transaction)
+    transaction.refusing = ProducerFull("full")
+    sender.send("out", None, b"v")
+    assert len(transaction.records) == 1
+
+
+async def test_a_pending_send_resolves_after_the_commit_with_its_place(sender):
+    sent = sender.send("out", None, b"v")
+    transaction = Transaction()
+    sender.begin(transaction)
+    transaction.deliver()
+    sender.close()
+    assert not sent.done()
+    sender.committed()
+    metadata = await sent
+    assert (metadata.topic, metadata.partition, metadata.offset) == ("out", 3, 0)
+
+
+async def test_pending_sends_are_repeated_in_order_after_an_abort(sender):
+    first = [sender.send("out", None, b"%d" % n) for n in range(3)]
+    lost, kept = Transaction(), Transaction()
+    sender.begin(lost)
+    sender.aborted()
+    later = sender.send("out", None, b"3")
+    sender.begin(kept)
+    assert [row[1] for row in kept.records] == [b"0", b"1", b"2", b"3"]
+    sender.committed()
+    assert all(future.done() for future in [*first, later])
+
+
+async def test_pending_sends_of_unknown_outcome_fail_with_what_to_do(sender):
+    sent = sender.send("out", None, b"v")
+    sender.begin(Transaction())
+    sender.unknown()
+    with pytest.raises(OutcomeUnknown, match="Check the topic"):
+        await sent
+
+
+async def test_a_pending_send_that_is_too_large_fails_alone(sender):
+    too_large = sender.send("out", None, b"v")
+    transaction = Transaction()
+    transaction.refusing = SerializationError("too large")
+    sender.begin(transaction)
+    with pytest.raises(SerializationError):
+        await too_large
+    transaction.refusing = None
+    sender.send("out", None, b"fits")
+    assert [row[1] for row in transaction.records] == [b"fits"]
+
+
+async def test_pending_sends_are_bounded(sender):
+    sender.waiting.extend([None] * PENDING_SENDS_MAX)
+    with pytest.raises(OutsideRecord, match="to limit memory use"):
+        sender.send("out", None, b"v")
+
+
+async def turns(count):
+    """Let other tasks run so often."""
+    for _ in range(count):
+        await asyncio.sleep(0)
+
+
+async def send_without_end(sender):
+    while True:
+        await sender.pace.keep(sender.send("out", None, b"v"))
+
+
+@pytest.mark.parametrize("in_worker", [True, False])
+async def test_sends_without_end_let_others_have_their_turn(sender, in_worker):
+    sender.in_worker = in_worker
+    sending = asyncio.create_task(send_without_end(sender))
+    await turns(10)
+    assert sending.cancel()
+
+
+async def test_sends_wait_while_many_wait_for_a_commit(sender, monkeypatch):
+    monkeypatch.setattr("onceflow.engine.output.pending_sends.PENDING_SENDS_MAX", 1_000)
+    monkeypatch.setattr("onceflow.engine.output.pending_sends._ROOM_POLL_S", 0)
+    sending = asyncio.create_task(send_without_end(sender))
+    await turns(100)
+    assert len(sender.waiting) == 500
+    transaction = Transaction()
+    sender.begin(transaction)
+    await turns(100)
+    assert len(transaction.records) > 2_000
+    assert sending.cancel()
+
+
+async def test_sends_outside_wait_for_room_in_the_queue(sender):
+    sender.in_worker, sender.plain.refusing = False, ProducerFull("full")
+    sending = asyncio.create_task(sender.pace.until_room(lambda: sender.send("out", None, b"v")))
+    await asyncio.sleep(0)
+    sender.plain.refusing = None
+    assert (await (await sending)).offset == 9
+
+
+async def test_without_a_worker_a_send_goes_at_once(sender):
+    sender.in_worker = False
+    metadata = await sender.send("out", None, b"v")
+    assert (metadata.topic, metadata.partition, metadata.offset) == ("out", 1, 9)
+
+
+async def test_at_least_once_goes_past_the_transaction(sender, record):
+    transaction = Transaction()
+    sender.begin(transaction)
+    await sender.send("out", None, b"v", delivery="at_least_once")
+    assert not transaction.records
+    assert sender.plain.sent[0][:2] == ("out", b"v")
+
+
+async def test_an_unknown_delivery_is_refused(sender):
+    with pytest.raises(ConfigError, match="at_least_once"):
+        sender.send("out", None, b"v", delivery="perhaps")
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        (None, None),
+        ({}, None),
+        ({"a": b"1", "b": "text"}, [("a", b"1"), ("b", b"text")]),
+        ([("a", b"1"), ("a", None)], [("a", b"1"), ("a", None)]),
+        ((("a", "ü"),), [("a", "ü".encode())]),
+    ],
+)
+async def test_headers_are_taken_in_all_forms(sender, record, given, expected):
+    transaction = Transaction()
+    sender.begin(transaction)
+    sender.send("out", None, b"v", headers=given)
+    assert transaction.records[0][2] == expected
+
+
+async def test_a_header_that_kafka_cannot_take_is_its_records_fault(sender, record):
+    sender.begin(Transaction())
+    with pytest.raises(SerializationError, match="'n' of a record for out has the type int"):
+        sender.send("out", None, b"v", headers={"n": 1})
+
+
+@pytest.mark.parametrize("headers", [{"city": "tea \ud83c"}, [("\ud83c", b"tea")]])
+async def test_headers_with_half_an_emoji_are_refused(sender, record, headers):
+    sender.begin(Transaction())
+    with pytest.raises(SerializationError, match="of a record for out cannot be encoded as UTF-8"):
+        sender.send("out", None, b"v", headers=headers)
+    assert not sender.has_effects
+
+
+async def test_a_timestamp_beyond_the_topics_bound_is_refused(sender, record):
+    sender.begin(Transaction())
+    ahead = time.time() + 2 * 3600
+    with pytest.raises(SerializationError, match=r"message\.timestamp\.after"):
+        sender.send("out", None, b"v", timestamp=ahead)
+    sender.send("far", None, b"v", timestamp=ahead)
+
+
+async def test_a_timestamp_older_than_the_topic_takes_is_refused(sender, record):
+    sender.begin(Transaction())
+    yesterday = time.time() - 86_400
+    with pytest.raises(SerializationError, match=r"message\.timestamp\.before"):
+        sender.send("fresh", None, b"v", timestamp=yesterday)
+    sender.send("out", None, b"v", timestamp=yesterday)
+
+
+async def test_a_compacted_topic_takes_no_record_without_a_key(sender, record):
+    sender.begin(Transaction())
+    with pytest.raises(SerializationError, match="has no key"):
+        sender.send("latest", None, b"v")
+    sender.send("latest", b"k", b"v")
+
+
+@pytest.mark.parametrize("is_alone", [True, False])
+async def test_a_refused_send_for_a_value_in_memory_ends_the_worker_unless_others_are_suspect(
+    sender, is_alone
+):
+    sender.begin(Transaction())
+    sender.send("out", None, b"v")
+    [entry] = sender.in_epoch
+    entry.fate, entry.refused = sender.gate.fate, SerializationError("too large")
+    missed = []
+    sender.missing = missed.append
+    assert sender.is_entry_refused(is_alone=is_alone)
+    assert missed == [entry.refused] * is_alone
+
+
+async def test_what_a_topic_takes_is_asked_again_after_it_was_refused(sender, record):
+    """Who corrects the topic need not start the workers again."""
+    sender.begin(Transaction())
+    sender.existing |= {"latest", "fresh"}
+    for topic, options in (("latest", {}), ("fresh", {"timestamp": 1.0})):
+        with pytest.raises(SerializationError):
+            sender.send(topic, None, b"v", **options)
+        sender.send(topic, b"k", b"v")
+    assert sender.declarations.asked == ["latest", "fresh"]
+
+
+async def test_a_topic_that_nobody_has_seen_is_looked_for(sender, record):
+    sender.begin(Transaction())
+    sender.send("out", None, b"v")
+    sender.send("elsewhere", None, b"v")
+    assert sender.declarations.asked == ["elsewhere"]
+
+
+async def test_a_topic_that_may_not_be_made_is_told_to_who_sends_again(sender, record):
+    sender.begin(Transaction())
+    with pytest.raises(TopologyError):
+        sender.send("gone", None, b"v")
+    sender.send("gone", None, b"v")
+    assert sender.declarations.asked == ["gone"]
+
+
+async def test_listeners_may_add_headers(sender, record):
+    transaction = Transaction()
+    sender.begin(transaction)
+    sender.announce = lambda headers, **_: headers.append(("traced", b"1"))
+    sender.send("out", None, b"v", headers={"a": b"1"})
+    assert transaction.records[0][2] == [("a", b"1"), ("traced", b"1")]
+
+
+async def given_up(sent):
+    """Let a caller wait for a send and give it up, as a web view does after its bound."""
+    waiting = asyncio.ensure_future(asyncio.wait_for(sent, 0))
+    await asyncio.gather(waiting, return_exceptions=True)
+    await asyncio.sleep(0)
+
+
+async def test_a_send_that_its_caller_gave_up_is_withdrawn(sender):
+    sent = [sender.send("out", None, b"%d" % n) for n in range(3)]
+    await given_up(sent[1])
+    transaction = Transaction()
+    sender.begin(transaction)
+    assert [row[1] for row in transaction.records] == [b"0", b"2"]
+
+
+async def test_a_send_that_was_given_up_stays_in_its_transaction_and_in_no_other(sender):
+    sent = [sender.send("out", None, b"%d" % n) for n in range(2)]
+    first, second = Transaction(), Transaction()
+    sender.begin(first)
+    await given_up(sent[0])
+    assert len(sender.in_epoch) == 2
+    sender.aborted()
+    sender.begin(second)
+    assert [row[1] for row in second.records] == [b"1"]
+
+
+async def test_sends_are_slowed_down_after_an_abort_as_before(sender, monkeypatch):
+    monkeypatch.setattr("onceflow.engine.output.pending_sends.PENDING_SENDS_MAX", 1_000)
+    sender.aborted()
+    sending = asyncio.create_task(send_without_end(sender))
+    await turns(100)
+    assert len(sender.waiting) == 500
+    assert sending.cancel()
+    await turns(2)
+    assert len(sender.waiting) == 499
+
+
+async def test_an_ended_application_refuses_sends_and_those_that_wait(sender):
+    waiting = sender.send("out", None, b"v")
+    sender.end(ApplicationEnded("it has ended"))
+    with pytest.raises(ApplicationEnded):
+        await waiting
+    for delivery in ("exactly_once", "at_least_once"):
+        with pytest.raises(ApplicationEnded):
+            sender.send("out", None, b"v", delivery=delivery)
+
+
+async def test_a_send_whose_commit_is_under_way_at_the_end_has_an_unknown_outcome(sender):
+    sent = sender.send("out", None, b"v")
+    sender.begin(Transaction())
+    sender.close()
+    sender.end(ApplicationEnded("it has ended"))
+    with pytest.raises(OutcomeUnknown):
+        await sent

@@ -1,0 +1,77 @@
+"""An application that an error ends in the process of another program, such as a web server."""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+
+import pytest
+
+import onceflow
+from onceflow.engine.runtime.fatal_error import Crashed, leave
+from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.errors import ApplicationEnded, DataAtRisk, Unanswered
+from onceflow.testing import TopologyDriver
+
+
+def make_counting():
+    app = onceflow.App("counting", topic_partitions=1, on_error="stop")
+    words = app.topic("words", key_type=str, value_type=str)
+    seen = app.topic("seen", key_type=str, value_type=str)
+    counts = app.Table("counts", default=int)
+
+    @app.agent(words)
+    async def count(stream):
+        async for word in stream:
+            counts[word] += 1
+            await seen.send(key=word, value=word)
+            if word == "bad":
+                raise ValueError(word)
+
+    return app, words, counts
+
+
+@pytest.fixture
+async def ended(tmp_path, monkeypatch):
+    """An application that has ended at its second record, and the driver that has its topics."""
+    monkeypatch.setattr(sys, "excepthook", sys.__excepthook__)
+    app, words, counts = make_counting()
+    runtime = runtime_of(app)
+    async with TopologyDriver(app, tmp_path) as driver:
+        runtime.is_guest, runtime.leave = True, partial(leave, runtime)
+        app._crashed = Crashed(app)
+        await driver.feed(words, "good", key="a")
+        await driver.settle()
+        for word in ("bad", "later"):
+            await driver.feed(words, word, key="a")
+        with pytest.raises(DataAtRisk, match="bad"):
+            await app.wait_until_stopped()
+        await runtime.inbox.ending
+        yield app, words, counts, driver
+
+
+async def test_an_ended_application_commits_nothing_more(ended):
+    *_, driver = ended
+    assert [record.value for record in driver.outputs("seen")] == [b'"good"']
+
+
+async def test_an_ended_application_refuses_what_it_is_asked(ended):
+    app, words, counts, _ = ended
+    with pytest.raises(ApplicationEnded, match="bad"):
+        await words.send(key="a", value="more")
+    with pytest.raises(Unanswered, match="has stopped") as refused:
+        await counts.lookup("good")
+    assert refused.value.status == 503
+    health = runtime_of(app).health
+    for verdict in (health.live(), health.ready()):
+        assert not verdict.ok
+        assert [each["reason"] for each in verdict.document["reasons"]] == ["fatal_error"]
+
+
+async def test_a_program_that_does_not_handle_the_error_has_its_exit_code(ended, capsys):
+    error = DataAtRisk("another topic")
+    with pytest.raises(SystemExit) as left:
+        sys.excepthook(DataAtRisk, error, None)
+    assert left.value.code == error.exit_code == 4
+    assert "another topic" in capsys.readouterr().err
+    sys.excepthook(ValueError, ValueError("of the program"), None)

@@ -1,0 +1,381 @@
+"""No standstill with green probes: whatever keeps work waiting is told, and ends the worker."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+
+import onceflow
+from harness.awaiting import until
+from harness.driver.gapped_log import stretch
+from harness.driver.rebalancing import Rebalancing
+from harness.sinks.small_apps import copy_into, new_app
+from harness.sinks.sqlite_participant import SqliteParticipant
+from onceflow.decisions.commit import events as ev
+from onceflow.decisions.stall_detection import LEAVES_AFTER, LOOK_S_MAX, patience_s
+from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.errors import ParticipantUnavailable, StandsStill, TransactionAborted, Unreachable
+from onceflow.ids import Partition
+from onceflow.testing import TopologyDriver, WorkerFailed
+from onceflow.testing.memory_clients import MemoryAdmin, MemoryPoll, MemoryTransactions
+
+WORDS = Partition("words", 0)
+RED_S = patience_s(record_bound_s=15, retries_max=3)
+LEAVES_S = RED_S * LEAVES_AFTER
+
+
+class Watched:
+    """An app that copies words, and its watch, whose time passes only here."""
+
+    def __init__(self, app=None):
+        self.app = app or onceflow.App("standing", topic_partitions=1)
+        self.runtime = runtime_of(self.app)
+        self.runtime.watch = lambda: None
+        self.now_s = time.monotonic()
+
+    def copy(self):
+        words = self.app.topic("words", key_type=str, value_type=str)
+        copies = self.app.topic("copies", key_type=str, value_type=str)
+
+        @self.app.agent(words)
+        async def copy(stream):
+            async for word in stream:
+                await copies.send(value=word)
+
+        return self
+
+    async def during(self, seconds):
+        for _ in range(int(seconds / LOOK_S_MAX) + 1):
+            self.now_s += LOOK_S_MAX
+            self.runtime.standstill.check(self.now_s)
+            await asyncio.sleep(0)
+
+    def why(self):
+        """Return what the probe says of a standstill; None if there is none."""
+        reasons = self.runtime.health.ready().document["reasons"]
+        found = [each["why"] for each in reasons if each["reason"] == "stands_still"]
+        shown = b"onceflow_standstill_seconds 0.0" not in self.runtime.metrics.exposition()
+        assert bool(found) is shown
+        return found[0] if found else None
+
+    async def leaves(self, driver):
+        await self.during(LEAVES_S)
+        with pytest.raises(WorkerFailed) as failed:
+            await driver.settle()
+        assert isinstance(failed.value.__cause__, StandsStill)
+        assert failed.value.exit_code == 1
+
+
+def refuse_offsets(monkeypatch):
+    """Refuse every commit, as brokers do for a member of an older generation."""
+
+    def refused(*_):
+        message = "ILLEGAL_GENERATION"
+        raise TransactionAborted(message)
+
+    monkeypatch.setattr(MemoryTransactions, "send_offsets", refused)
+
+
+async def test_commits_that_are_refused_for_ever_are_told_and_end_the_worker(tmp_path, monkeypatch):
+    watched = Watched().copy()
+    async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
+        await driver.feed("words", "a")
+        await driver.settle()
+        refuse_offsets(monkeypatch)
+        await driver.feed("words", "b")
+        await until(watched.runtime.epochs.work.has_effects)
+        inbox = watched.runtime.inbox
+        inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
+        await until(lambda: watched.runtime.trouble.last() is not None)
+        await until(lambda: inbox.is_open and watched.runtime.epochs.work.has_effects())
+        assert watched.why() is None
+        await watched.during(RED_S)
+        assert "words[0] has unprocessed input and has been at offset 1" in watched.why()
+        assert "last error: ILLEGAL_GENERATION" in watched.why()
+        assert watched.runtime.health.live().ok
+        await watched.leaves(driver)
+
+
+async def test_an_unknown_cause_is_told_and_ends_the_worker(tmp_path, monkeypatch):
+    """The client says that records wait, and delivers none."""
+    watched = Watched().copy()
+    async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
+        monkeypatch.setattr(MemoryPoll, "_deliver", lambda _: None)
+        await driver.feed("words", "a")
+        watched.runtime.inflow.inputs[WORDS].lag = 1, 0.0
+        await watched.during(RED_S)
+        assert "has been at offset 0" in watched.why()
+        assert "no error was reported" in watched.why()
+        await watched.leaves(driver)
+
+
+async def test_a_group_that_assigns_nothing_any_more_is_told_and_ends_the_worker(tmp_path):
+    watched = Watched().copy()
+    group = Rebalancing(watched.app)
+    async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
+        await group.revoke(*watched.runtime.membership.assigned)
+        # As Faust does half a second after the start; the same topics bring no new assignment.
+        await watched.runtime.membership.subscribe(["words"])
+        await watched.during(RED_S)
+        assert "waiting for a partition assignment" in watched.why()
+        await watched.leaves(driver)
+
+
+async def test_a_takeover_that_never_ends_is_told_and_one_that_restores_is_waited_for(
+    tmp_path, monkeypatch
+):
+    watched = Watched().copy()
+    group, begun, restored = Rebalancing(watched.app), asyncio.Event(), asyncio.Event()
+    restore = watched.runtime.tasks.restore
+
+    async def restore_slowly(partitions):
+        begun.set()
+        await restored.wait()
+        await restore(partitions)
+
+    async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
+        monkeypatch.setattr(watched.runtime.tasks, "restore", restore_slowly)
+        await group.revoke(WORDS)
+        group.assign(WORDS)
+        await begun.wait()
+        for _ in range(LEAVES_AFTER * 2):
+            await watched.during(RED_S / 2)
+            watched.runtime.stores.restored += 1
+        assert watched.why() is None
+        await watched.during(RED_S + LOOK_S_MAX)
+        assert "[0] has been waiting for its takeover" in watched.why()
+        restored.set()
+        await driver.feed("words", "a")
+        await driver.settle()
+        await watched.during(LOOK_S_MAX)
+        assert watched.why() is None
+
+
+async def test_sends_without_a_record_that_are_never_committed_are_told(tmp_path, monkeypatch):
+    watched = Watched().copy()
+    async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
+        refuse_offsets(monkeypatch)
+        await watched.app.topic("copies").send(value="by a timer")
+        await watched.during(RED_S)
+        assert "records sent from outside an agent" in watched.why()
+        await watched.leaves(driver)
+
+
+async def test_a_worker_without_partitions_that_sends_all_the_time_does_not_stand(tmp_path):
+    watched = Watched().copy()
+    group = Rebalancing(watched.app)
+    async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
+        await group.revoke(*watched.runtime.membership.assigned)
+        group.assign()
+        for _ in range(int(RED_S / LOOK_S_MAX) + 2):
+            sent = watched.runtime.sender.send("copies", None, b"tick")
+            await watched.during(0)
+            assert watched.why() is None
+            await driver.until(sent)
+
+
+async def test_a_sink_that_is_away_is_told_and_nobody_leaves_for_it(tmp_path):
+    class Away(SqliteParticipant):
+        def prepare(self, branch, rows):
+            message = "away"
+            raise ParticipantUnavailable(message)
+
+    app, words = new_app()
+    copy_into(app, words, Away(tmp_path / "sink.db"))
+    watched = Watched(app)
+    async with TopologyDriver(app, tmp_path, sinks="real") as driver:
+        # The sink is tried again after a real wait, which is none beside the watch's time.
+        watched.runtime.epochs.holding._wait_s = 3_600.0
+        await driver.feed("words", "a", partition=0)
+        await until(watched.runtime.epochs.work.has_effects)
+        watched.runtime.inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
+        await until(lambda: watched.runtime.epochs.holding.partitions)
+        await watched.during(LEAVES_S * 2)
+        assert "words[0] has unprocessed input" in watched.why()
+        assert "a sink" in watched.why() or "away" in watched.why()
+        assert driver._failure is None
+
+
+async def test_brokers_that_are_away_are_waited_for(tmp_path, monkeypatch):
+    asked = asyncio.Event()
+
+    async def away(*_):
+        asked.set()
+        message = "no broker answers"
+        raise Unreachable(message)
+
+    watched = Watched().copy()
+    async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
+        deliver = MemoryPoll._deliver
+        monkeypatch.setattr(MemoryPoll, "_deliver", lambda _: None)
+        monkeypatch.setattr(MemoryAdmin, "end_offsets", away)
+        await driver.feed("words", "a")
+        watched.runtime.inflow.inputs[WORDS].lag = 1, 0.0
+        await watched.during(LEAVES_S)
+        await asked.wait()
+        await watched.during(LEAVES_S)
+        assert "no broker answers" in watched.why()
+        assert driver._failure is None
+        monkeypatch.setattr(MemoryPoll, "_deliver", deliver)
+        watched.runtime.inflow.poll._deliver()
+        watched.runtime.inflow.inputs[WORDS].lag = None
+        await driver.settle()
+        await watched.during(LOOK_S_MAX)
+        assert watched.why() is None
+
+
+async def test_a_list_that_take_has_not_filled_and_a_worker_without_work_do_not_stand(tmp_path):
+    watched = Watched()
+    words = watched.app.topic("words", key_type=str, value_type=str)
+    taken = []
+
+    @watched.app.agent(words)
+    async def collect(stream):
+        async for values in stream.take(2, within=3600):
+            taken.extend(values)
+
+    async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
+        await watched.during(LEAVES_S)
+        assert watched.why() is None
+        await driver.feed("words", "a")
+        [cursor] = watched.runtime.gate.cursors
+        await until(lambda: cursor.collected)
+        await watched.during(LEAVES_S)
+        assert watched.why() is None
+        await driver.feed("words", "b")
+        await driver.settle()
+        assert taken == ["a", "b"]
+        await watched.during(LEAVES_S)
+        assert watched.why() is None
+
+
+async def test_a_list_behind_a_gap_of_offsets_does_not_stand(tmp_path, monkeypatch):
+    """Records of transactions have markers between them, which nobody reads."""
+    stretch(monkeypatch, "words", 3)
+    watched = Watched()
+    words = watched.app.topic("words", key_type=str, value_type=str)
+    taken = []
+
+    @watched.app.agent(words)
+    async def collect(stream):
+        async for values in stream.take(2, within=3600):
+            taken.extend(values)
+
+    async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
+        for word in "abc":
+            await driver.feed("words", word)
+        [cursor] = watched.runtime.gate.cursors
+        await until(lambda: len(taken) == 2 and cursor.collected)
+        for _ in range(2):
+            watched.runtime.inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
+            await watched.runtime.inbox.settled.wait()
+        await watched.during(LEAVES_S)
+        assert watched.why() is None
+        await driver.feed("words", "d")
+        await driver.settle()
+
+
+async def test_a_record_that_is_tried_as_often_as_somebody_set_is_told_and_nobody_leaves(tmp_path):
+    app = onceflow.App("often", topic_partitions=1, retries_max=1000, retry_backoff_ms=60_000)
+    words = app.topic("words", key_type=str, value_type=str)
+    watched = Watched(app)
+
+    @app.agent(words)
+    async def fail(stream):
+        async for word in stream:
+            raise ValueError(word)
+
+    async with TopologyDriver(app, tmp_path, sinks="real") as driver:
+        await driver.feed("words", "bad")
+        await until(lambda: watched.runtime.inflow.isolation.waiting)
+        await watched.during(LEAVES_S * 4)
+        assert "last error: ValueError: bad" in watched.why()
+        assert driver._failure is None
+
+
+async def test_a_worker_looks_by_itself(tmp_path):
+    app, looked = onceflow.App("looking", topic_partitions=1), asyncio.Event()
+    runtime_of(app).standstill.check = lambda _: looked.set()
+    async with TopologyDriver(app, tmp_path, sinks="real"):
+        await looked.wait()
+
+
+async def test_sends_without_a_record_wait_for_a_restore_that_moves(tmp_path, monkeypatch):
+    """As those of a timer, while large tables are being restored."""
+    watched = Watched().copy()
+    group, begun, restored = Rebalancing(watched.app), asyncio.Event(), asyncio.Event()
+    restore = watched.runtime.tasks.restore
+
+    async def restore_slowly(partitions):
+        begun.set()
+        await restored.wait()
+        await restore(partitions)
+
+    async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
+        monkeypatch.setattr(watched.runtime.tasks, "restore", restore_slowly)
+        await group.revoke(WORDS)
+        group.assign(WORDS)
+        await begun.wait()
+        sent = await watched.app.topic("copies").send(value="by a timer")
+        assert watched.runtime.sender.waiting
+        for _ in range(LEAVES_AFTER * 2):
+            await watched.during(RED_S / 2)
+            watched.runtime.stores.restored += 1
+        assert watched.why() is None
+        restored.set()
+        await driver.settle()
+        assert sent.done()
+
+
+class Busy(Watched):
+    """An agent that takes long for each record, with many of one partition before another's."""
+
+    def __init__(self, **options):
+        super().__init__(onceflow.App("busy", topic_partitions=2, **options))
+        words = self.app.topic("words", key_type=str, value_type=str)
+        self.steps, self.done = asyncio.Semaphore(0), []
+
+        @self.app.agent(words)
+        async def work(stream):
+            async for word in stream:
+                await self.steps.acquire()
+                self.done.append(word)
+
+    async def step(self):
+        """Let the record in progress be done and committed, and no other."""
+        epochs, gate = self.runtime.epochs, self.runtime.gate
+        before = epochs.machine.committed_offsets
+        await until(lambda: epochs.inbox.is_open and any(each.in_progress for each in gate.cursors))
+        epochs.inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
+        await until(lambda: gate.closed)
+        self.steps.release()
+        await until(lambda: epochs.machine.committed_offsets != before)
+
+    async def ends(self, driver):
+        for _ in range(100):
+            self.steps.release()
+        await driver.settle()
+        assert self.done[-1] == "b"
+
+
+@pytest.mark.parametrize("in_flight", [1000, 2], ids=["in_line", "not_fetched"])
+async def test_what_waits_behind_other_records_of_a_slow_agent_does_not_stand(tmp_path, in_flight):
+    watched, many = Busy(in_flight_records=in_flight, run_records=in_flight), LEAVES_AFTER * 5
+    async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
+        poll = watched.runtime.inflow.poll
+        hot, other = (each for each in poll._started if each.topic == "words")  # as it delivers
+        for _ in range(many):
+            await driver.feed("words", "a", partition=hot.number)
+        await until(lambda: poll.flight.records >= min(in_flight, many))
+        await driver.feed("words", "b", partition=other.number)
+        watched.runtime.inflow.inputs[other].lag = 1, 0.0
+        for _ in range(LEAVES_AFTER * 4):
+            await watched.during(RED_S / 3)
+            assert watched.why() is None
+            await watched.step()
+        # The agent does not go on: what it reads stands, and what waits for it as well.
+        await watched.during(RED_S * 2)
+        assert "has unprocessed input" in watched.why()
+        await watched.ends(driver)

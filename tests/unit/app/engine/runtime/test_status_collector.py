@@ -1,0 +1,226 @@
+"""What a worker takes down for its status page while it runs."""
+
+from __future__ import annotations
+
+import onceflow
+from harness.monitoring.page_documents import NASTY
+from harness.sinks.small_apps import sample
+from harness.sinks.sqlite_participant import SqliteParticipant
+from onceflow.decisions.error_policy import Ending
+from onceflow.engine.runtime import status_collector
+from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.status_collector import diagram_of
+from onceflow.http.status_page import render
+from onceflow.ids import Partition
+from onceflow.kafka.records import Run
+from onceflow.kafka.statistics import Behind
+from onceflow.observe.status_snapshot import PartitionState
+from onceflow.testing import TopologyDriver
+
+
+def new_app(**options):
+    app = onceflow.App("shown", topic_partitions=2, worker_id="w-1", **options)
+    words = app.topic("words", key_type=str, value_type=str)
+    out = app.topic("out", key_type=str, value_type=int)
+    counts = app.Table("counts", default=int, partitions=2)
+
+    async def report(word):
+        await out.send(key=word, value=counts[word])
+
+    @app.agent(words, on_error="dead_letter")
+    async def count(stream):
+        async for word in stream:
+            if word == "bad":
+                raise ValueError(NASTY)
+            counts[word] += 1
+            await report(word)
+
+    return app
+
+
+def shown(app):
+    runtime_of(app).measure()
+    return runtime_of(app).board.document()
+
+
+async def test_a_running_worker_shows_itself_its_partitions_and_its_epochs(tmp_path):
+    app = new_app()
+    async with TopologyDriver(app, tmp_path, sinks="real") as driver:
+        await driver.feed("words", "a", key="k", timestamp=1_000.0)
+        await driver.settle()
+        document = shown(app)
+        assert (document.worker.app, document.worker.worker_id) == ("shown", "w-1")
+        assert document.worker.incarnation == runtime_of(app).incarnation
+        assert document.state == "running"
+        assert document.partitions.count == 2
+        assert {row.state for row in document.partitions.rows} == {PartitionState.RUNNING}
+        assert sum(row.committed_offset or 0 for row in document.partitions.rows) == 1
+        assert [row.event_time_unix_s for row in document.partitions.rows if row.committed_offset]
+        committed = [each for each in document.epochs if each.outcome == "committed"]
+        assert committed
+        assert {"process", "seal", "offsets", "flush", "commit"} <= committed[0].phases.keys()
+        assert sum(each.records for each in document.epochs) == 1
+        assert document.group is None
+        assert document.restores.count == 0
+
+
+async def test_the_topology_is_read_of_declarations_and_of_the_code_of_agents(tmp_path):
+    app = new_app()
+    async with TopologyDriver(app, tmp_path, sinks="real"):
+        drawn = shown(app).topology
+    names = {(node.kind.value, node.name.rpartition(".")[2]) for node in drawn.nodes}
+    assert names == {("topic", "words"), ("topic", "out"), ("agent", "count"), ("table", "counts")}
+    [agent] = [node.id for node in drawn.nodes if node.kind == "agent"]
+    edges = {(edge.source, edge.target) for edge in drawn.edges}
+    assert edges == {("topic:words", agent), (agent, "topic:out"), (agent, "table:counts")}
+    assert diagram_of(runtime_of(app)).node_count == 4
+
+
+async def test_a_record_that_is_given_up_is_counted_and_escaped_later(tmp_path):
+    app = new_app()
+    async with TopologyDriver(app, tmp_path, sinks="real") as driver:
+        await driver.feed("words", "bad", key="k")
+        await driver.settle()
+        document = shown(app)
+    [row] = document.dead_letters.rows
+    assert (row.topic, row.records) == ("words", 1)
+    assert "ValueError" in row.last_error
+    assert [each.records for each in document.epochs if each.outcome == "aborted"] == []
+    assert sum(each.records for each in document.epochs) == 1
+
+
+async def test_a_dead_letter_of_an_aborted_attempt_is_not_counted(tmp_path):
+    app = new_app()
+    async with TopologyDriver(app, tmp_path, sinks="real") as driver:
+        runtime = runtime_of(app)
+        run = Run(Partition("words", 0), [5], [b"k"], [b"v"], [0], None, 2, 0)
+        runtime.failures.letters.end(Ending.DEAD_LETTER, run, 0, "count")
+        await runtime.epochs.replay()
+        assert shown(app).dead_letters_total == 0
+        assert sample(app, "onceflow_dead_letters_total", topic="words") == 0
+        runtime.failures.letters.end(Ending.DEAD_LETTER, run, 0, "count")
+        await driver.settle()
+        assert shown(app).dead_letters_total == 1
+        assert sample(app, "onceflow_dead_letters_total", topic="words") == 1
+
+
+async def test_a_commit_that_does_not_end_is_shown(tmp_path, monkeypatch):
+    app = new_app()
+    async with TopologyDriver(app, tmp_path, sinks="real"):
+        gate, now_s = runtime_of(app).gate, [100.0]
+        monkeypatch.setattr(status_collector.env, "monotonic", lambda: now_s[0])
+        assert shown(app).commit_for_s == 0
+        gate.closed = True
+        assert shown(app).commit_for_s == 0
+        now_s[0] += 7
+        assert shown(app).commit_for_s == 7
+        gate.closed = False
+        assert shown(app).commit_for_s == 0
+
+
+async def test_no_committed_offset_is_shown_beyond_the_end(tmp_path):
+    app = new_app()
+    async with TopologyDriver(app, tmp_path, sinks="real") as driver:
+        for _ in range(3):
+            await driver.feed("words", "a", key="k")
+        await driver.settle()
+        progress = runtime_of(app).inflow.progress
+        [row] = [row for row in shown(app).partitions.rows if row.committed_offset]
+        partition = Partition(row.topic, row.partition)
+        at = progress.inputs[partition]
+        at.end_offset, at.lag = 2, (1, 0.5)
+        [row] = [row for row in shown(app).partitions.rows if row.committed_offset]
+        assert (row.committed_offset, row.end_offset) == (3, 3)
+        assert (row.offset_lag, row.time_lag_s) == (0, 0.0)
+        at.end_offset, at.lag = 5, (2, 0.5)
+        [row] = [row for row in shown(app).partitions.rows if row.committed_offset]
+        assert (row.end_offset, row.offset_lag, row.time_lag_s) == (5, 2, 0.5)
+        at.unfinished.arrived(
+            Run(partition, [3, 4], [None] * 2, [None] * 2, [1_000] * 2, None, 0, 1)
+        )
+        at.lag = (0, 0.0)
+        [row] = [row for row in shown(app).partitions.rows if row.committed_offset]
+        assert (row.end_offset, row.offset_lag) == (5, 2)
+        assert row.time_lag_s is not None
+        assert row.time_lag_s > 1
+        # What is fetched waits too: also for who looks at the metrics.
+        progress._measured((0.0, frozenset(), {partition: Behind(0, 5)}))
+        labels = {"partition": partition.number, "topic": partition.topic}
+        assert sample(app, "onceflow_offset_lag", **labels) == 2
+        assert sample(app, "onceflow_time_lag_seconds", **labels) > 1
+
+
+async def test_what_waits_is_not_said_to_be_nothing_before_it_is_known(tmp_path):
+    app = new_app()
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed("words", "a", key="k")
+        await driver.settle()
+        document = shown(app)
+        assert (document.offset_lag, document.unmeasured_partitions) == (0, 2)
+        assert 'id="offset_lag">not known yet<' in render(document)
+        [at] = [row for row in document.partitions.rows if row.committed_offset]
+        partition, progress = Partition(at.topic, at.partition), runtime_of(app).inflow.progress
+        # After a rebalance its records are fetched, and a busy worker takes them later.
+        progress._measured((0.0, frozenset(), {partition: Behind(-1, -1, has_fetched=False)}))
+        assert shown(app).unmeasured_partitions == 2
+        progress._measured((0.0, frozenset(), {partition: Behind(-1, 40_001, has_fetched=True)}))
+        document = shown(app)
+        assert (document.offset_lag, document.unmeasured_partitions) == (40_000, 1)
+        assert 'id="offset_lag">at least 40,000<' in render(document)
+        other = partition._replace(number=1 - partition.number)
+        progress._measured((0.0, frozenset(), {other: Behind(0, 0)}))
+        assert 'id="offset_lag">40,000<' in render(shown(app))
+
+
+def test_what_callbacks_send_is_drawn():
+    app = onceflow.App("told", topic_partitions=1, http="off")
+    closed, due = app.topic("closed"), app.topic("due")
+
+    async def on_close(key, value):
+        await closed.send(key=key, value=value)
+
+    async def on_due(key, value):
+        await due.send(key=key, value=value)
+
+    app.Table("hours", default=int, on_window_close=on_close).tumbling(3_600, expires=7_200)
+    app.Timers("alarms", on_due=on_due)
+    edges = {(edge.source, edge.target) for edge in diagram_of(runtime_of(app)).edges}
+    assert edges == {("table:hours", "topic:closed"), ("table:alarms", "topic:due")}
+
+
+async def test_windows_aggregates_sinks_and_other_agents_are_drawn(tmp_path):
+    app = onceflow.App("drawn", topic_partitions=1, http="off")
+    clicks = app.topic("clicks", key_type=str, value_type=str)
+    late = app.topic("late", value_type=str)
+    hourly = app.topic("hourly")
+    by_hour = app.Table("by-hour", default=int, partitions=1).tumbling(3_600, expires=7_200)
+    totals = app.windowed_aggregate("totals", 10.0, output=hourly, partitions=1)
+    sink = SqliteParticipant(tmp_path / "rows.db", "rows")
+
+    @app.agent(late)
+    async def later(stream):
+        async for click in stream:
+            by_hour[click] += 1
+
+    @app.agent(clicks, sink=[sink])
+    async def count(stream):
+        async for batch in stream.batches():
+            totals.update(batch)
+            await later.send(value="x")
+            yield {"id": 1}
+
+    drawn = diagram_of(runtime_of(app))
+    ids = {node.name.rpartition(".")[2]: node.id for node in drawn.nodes}
+    edges = {(edge.source, edge.target) for edge in drawn.edges}
+    assert edges == {
+        (ids["late"], ids["later"]),
+        (ids["later"], ids["by-hour"]),
+        (ids["clicks"], ids["count"]),
+        (ids["count"], ids["totals"]),
+        (ids["count"], ids["late"]),
+        (ids["totals"], ids["hourly"]),
+        (ids["count"], ids["rows"]),
+    }
+    details = {node.name: node.detail for node in drawn.nodes if node.kind in ("sink", "table")}
+    assert details["rows"].endswith(", two-phase")
+    assert details["totals"] == "windowed aggregate"

@@ -1,0 +1,218 @@
+"""What a reset leaves to each part of a program, over a log in memory."""
+
+from __future__ import annotations
+
+import pytest
+
+from harness.commands.in_memory import World, feed, topic
+from onceflow.decisions.replay_checkpoints import decode
+from onceflow.engine.delivery import branch_resolution
+from onceflow.errors import DataAtRisk
+from onceflow.operate.reset.planning import ResetWish, StartAt, Tables
+
+ANEW = ResetWish()
+KEPT = ResetWish(StartAt.KEPT)
+STANDING = ResetWish(StartAt.KEPT, tables=Tables.KEPT)
+GOING_ON = ResetWish(StartAt.TIME, 2_000_000, tables=Tables.KEPT)
+"""From the time on at which the last worker stopped."""
+
+
+@pytest.fixture(autouse=True)
+def _nobody_to_fence(monkeypatch):
+    """Who was killed has no producer in the log in memory."""
+    monkeypatch.setattr(branch_resolution, "fence", lambda *_: None)
+
+
+def tell_all(app, pairs):
+    """Pass on what a join finds."""
+    found = topic(app, "found")
+
+    @app.agent(pairs)
+    async def see(stream):
+        async for key, pair in stream.items():
+            await found.send(key=key, value=pair)
+
+
+def join_of_topics(app):
+    tell_all(app, app.join(topic(app, "left"), topic(app, "right"), within=(0, 10)))
+
+
+def join_of_tables(app, by=None):
+    left, right = (app.Table(f"{name}s").follow(topic(app, name)) for name in ("left", "right"))
+    tell_all(app, left.join(right, by=by))
+
+
+def join_by_a_foreign_key(app):
+    join_of_tables(app, by=lambda _: "a")
+
+
+def group(app):
+    found = topic(app, "found")
+
+    @app.agent(topic(app, "left"))
+    async def see(stream):
+        async for value in stream.group_by(lambda _: "a", name="key"):
+            await found.send(value=value)
+
+
+@pytest.mark.parametrize("wish", [ANEW, KEPT, GOING_ON])
+@pytest.mark.parametrize(
+    ("declare", "found"),
+    [
+        (join_of_topics, [1, 2]),
+        (join_of_tables, [1, 2]),
+        (join_by_a_foreign_key, [1, 2]),
+        (group, 1),
+    ],
+)
+async def test_what_a_program_had_on_its_way_to_itself_comes_once(
+    tmp_path, monkeypatch, declare, found, wish
+):
+    world = World(tmp_path, monkeypatch, declare)
+    await world.die(("left", 1, 1000), ("right", 2, 1001))
+    assert world.values("found") == []
+    await world.reset(wish)
+    await world.live()
+    assert world.values("found") == [found]
+
+
+def count_in_windows(app):
+    """Tell what closed windows have."""
+    told = topic(app, "told")
+
+    async def tell(key, count):
+        await told.send(key=key[0], value=count)
+
+    counts = app.Table("counts", default=int, on_window_close=tell, late="late")
+    counts = counts.tumbling(60, grace=0)
+
+    @app.agent(topic(app, "clicks"))
+    async def count(stream):
+        async for event in stream.events():
+            counts[event.key] += 1
+
+
+CLICKS = [("clicks", 1, at) for at in (1000, 1001, 2000)]
+
+
+async def test_kept_windows_go_on_where_the_clock_was(tmp_path, monkeypatch):
+    world = World(tmp_path, monkeypatch, count_in_windows)
+    await world.live(*CLICKS)
+    assert world.values("told") == [2]
+    with pytest.raises(KeyboardInterrupt):
+        await world.reset(STANDING, killed_in="_empty_changelogs")
+    await world.reset(STANDING)
+    async with world.start() as driver:
+        await feed(driver, [("clicks", 1, 1002)])
+        await driver.settle()
+        assert len(world.log.records("late")) == 1
+    await world.reset(STANDING)
+    # Without another record.
+    await world.live(advance=100)
+    assert world.values("told") == [2, 1]
+
+
+def read_prices(app):
+    """Read a topic that a table follows in other programs."""
+
+    @app.agent(topic(app, "prices"))
+    async def read(stream):
+        async for _ in stream:
+            pass
+
+
+def follow_prices(app):
+    app.Table("latest").follow(topic(app, "prices"))
+    read_prices(app)
+
+
+async def test_kept_tables_get_what_a_program_without_them_read(tmp_path, monkeypatch):
+    world = World(tmp_path, monkeypatch, follow_prices)
+    await world.live(("prices", 1, 1000))
+    await world.live(("prices", 2, 1001), declare=read_prices)
+    with pytest.raises(KeyboardInterrupt):
+        await world.reset(STANDING, killed_in="commit_from_outside")
+    await world.reset(STANDING)
+    async with world.start() as driver:
+        assert driver.table("latest") == {"a": 2}
+
+
+def follow_both(app):
+    for name in ("left", "right"):
+        app.Table(f"{name}s").follow(topic(app, name))
+
+
+async def test_a_kept_join_tells_what_a_program_without_it_changed(tmp_path, monkeypatch):
+    world = World(tmp_path, monkeypatch, join_of_tables)
+    await world.live(("left", 1, 1000), ("right", 2, 1001))
+    await world.live(("right", 3, 1002), declare=follow_both)
+    await world.reset(STANDING)
+    await world.live()
+    assert world.values("found") == [[1, 2], [1, 3]]
+
+
+async def test_what_is_left_of_emptied_tables_is_not_kept(tmp_path, monkeypatch):
+    world = World(tmp_path, monkeypatch, count_in_windows)
+    await world.live(*CLICKS)
+    with pytest.raises(KeyboardInterrupt):
+        await world.reset(ANEW, killed_in="remove_stores")
+    with pytest.raises(DataAtRisk, match="run the reset without --keep-tables"):
+        await world.reset(STANDING)
+    await world.reset(ANEW)
+    await world.live()
+    assert world.values("told") == [2, 2]
+
+
+def join_with_left_ones(app):
+    tell_all(app, app.join(topic(app, "left"), topic(app, "right"), within=(0, 10), how="left"))
+
+
+async def test_nobody_comes_alone_for_whom_a_join_waited_before(tmp_path, monkeypatch):
+    """Also if the program that is reset has pairs only, and so no timers."""
+    world = World(tmp_path, monkeypatch, join_of_topics)
+    await world.live(("left", 1, 1000), declare=join_with_left_ones)
+    await world.reset(ANEW)
+    await world.live(("right", 2, 1001))
+    await world.live(declare=join_with_left_ones, advance=1000)
+    assert world.values("found") == [[1, 2]]
+
+
+def by_way_of_a_topic(app):
+    """Send on what was sent on."""
+    sent, found = topic(app, "sent"), topic(app, "found")
+
+    @app.agent(topic(app, "left"))
+    async def first(stream):
+        async for value in stream:
+            await sent.send(value=value)
+
+    @app.agent(sent)
+    async def second(stream):
+        async for value in stream:
+            await found.send(value=value)
+
+
+@pytest.mark.parametrize(
+    ("wish", "again", "found"),
+    [
+        (ResetWish(), (("found", "sent"), (), ("sent",)), [1, 1, 1]),
+        (ResetWish(at_end=frozenset({"sent"})), (("found", "sent"), (), ()), [1, 1]),
+        (ResetWish(StartAt.LATEST), ((), (), ()), [1]),
+    ],
+)
+async def test_what_comes_twice_is_told_before(tmp_path, monkeypatch, wish, again, found):
+    world = World(tmp_path, monkeypatch, by_way_of_a_topic)
+    await world.live(("left", 1, 1000))
+    plan = await world.reset(wish)
+    assert plan.again[:3] == again
+    await world.live()
+    assert world.values("found") == found
+
+
+async def test_a_reset_ends_the_past_of_an_application_that_notes_it(tmp_path, monkeypatch):
+    world = World(tmp_path, monkeypatch, count_in_windows)
+    await world.live(*CLICKS)
+    world.log.create("shop-onceflow-moments", 1, {})
+    await world.reset(GOING_ON)
+    noted = world.log.records("shop-onceflow-moments")
+    assert {decode(record.value).program for record in noted} == {""}
