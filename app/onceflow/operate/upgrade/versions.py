@@ -76,6 +76,8 @@ class Version(NamedTuple):
     @property
     def internal_topics(self) -> set[str]:
         """The topics that it both writes and reads, and that the other version does not read."""
+        if not self.reports and (manifest := self.manifest) is not None:
+            return {*manifest.repartition_topics}  # Workers report only once they have a role.
         return {topic for report in self.reports.values() for topic in report.between}
 
     @property

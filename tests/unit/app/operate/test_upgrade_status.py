@@ -133,6 +133,11 @@ def test_topics_of_one_version_have_no_cutover_offsets_and_are_named():
     assert topics_document(without_plan)["consumed_topics"] == ["refunds"]
 
 
+def test_repartition_topics_are_internal_before_a_worker_has_reported():
+    notes = [manifest_note(Manifest(repartition_topics=("by-customer",)))]
+    assert old(notes=notes)._replace(reports={}).internal_topics == {"by-customer"}
+
+
 def test_a_standby_needs_running_workers_and_a_plan():
     assert not missing_workers(old(), new())
     assert missing_workers(old(), new()._replace(members=0)) == ["no worker of shop-v2 is running"]
