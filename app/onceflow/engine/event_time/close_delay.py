@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 from onceflow.decisions.event_time.grace_period import GraceWindows
-from onceflow.decisions.event_time.session_windows import SessionWindows
 from onceflow.decisions.upgrade.cutover import Windows
 from onceflow.engine.stores.stored_table import StoredTable
+from onceflow.engine.stores.window_type import RowFormat
 
 
 def has_sessions(table: Any) -> bool:
     """Return whether the rows of a table or columnar aggregate are sessions."""
     if not isinstance(table, StoredTable):
         return bool(table.spec.gap_ms)
-    return isinstance(table.grace, SessionWindows)
+    return table.kind.window_type.row_format is RowFormat.SESSIONS
 
 
 def windows_of(table: Any) -> Windows:
@@ -25,7 +25,5 @@ def windows_of(table: Any) -> Windows:
     match table.grace:
         case GraceWindows(windows, grace_ms):
             return Windows(grace_ms, int(windows.step_s) * 1000)
-        case SessionWindows(gap_ms, grace_ms):
-            return Windows(gap_ms + grace_ms)
         case _:
-            return Windows(table.called_later_ms)
+            return Windows(table.kind.window_type.gap_ms + table.called_later_ms)

@@ -10,6 +10,7 @@ its *pages*.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
@@ -28,6 +29,7 @@ from onceflow.engine.stores.expiry import StoredGrace
 from onceflow.engine.stores.query_lookup import LookupsOfTable
 from onceflow.engine.stores.stored_table import StoredTable, check_merge, given_ms
 from onceflow.engine.stores.table_partition import ABSENT, Cell
+from onceflow.engine.stores.window_type import LatenessPolicy, RowFormat, WindowType
 from onceflow.errors import ConfigError
 from onceflow.state.keys import GRACE_KEY
 from onceflow.state.timer_rows import page_key, unpack
@@ -50,8 +52,33 @@ def with_sessions(
         windows = SessionWindows(gap_ms, grace_ms)
     except ConfigError as error:
         raise ConfigError(f"Table {table.name}: {error}") from error
-    table.become(kind_of(partial(SessionPartition, windows, merge), windows))
+    kind = kind_of(partial(SessionPartition, windows, merge), windows)
+    table.become(kind._replace(window_type=SessionWindowType(windows)))
     return SessionWrapper(table)
+
+
+@dataclass(frozen=True)
+class SessionWindowType(WindowType):
+    """Session windows, which end one inactivity gap after their last record."""
+
+    windows: SessionWindows
+
+    name = "sessions"
+    row_format = RowFormat.SESSIONS
+
+    @property
+    def gap_ms(self) -> int:
+        """The inactivity gap."""
+        return self.windows.gap_ms
+
+    def manifest_traits(self) -> dict[str, str]:
+        """Return the inactivity gap."""
+        return {"gap": f"{self.gap_ms} ms"}
+
+    def late_before_ms(self, policy: LatenessPolicy, watermark_ms: int) -> float:
+        """Return the event time before which a record is late unless it joins an open session."""
+        del policy
+        return self.windows.over_ms(watermark_ms) + 1
 
 
 Met: TypeAlias = "list[tuple[int, Span]]"

@@ -2,13 +2,15 @@
 
 `decisions.event_time.sliding_windows` says in which blocks of time a key's values lie. Each block
 is a row, with the block as its window:
-``[key,[start,end]]`` in the changelog. Its value is JSON: ``[[times],[values]]`` or, if the block is split, ``[[first times],[last times],[merged values]]``.
-Blocks are deleted like windows with grace, but without a callback.
+``[key,[start,end]]`` in the changelog. Its value is JSON: ``[[times],[values]]`` or, if the block
+is split, ``[[first times],[last times],[merged values]]``. Blocks are deleted like windows with
+grace, but without a callback.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -46,9 +48,11 @@ from onceflow.engine.serde.typed_json import (
     with_state,
     write_value,
 )
+from onceflow.engine.stores.query_lookup import FoundRow
 from onceflow.engine.stores.stored_table import StoredTable, check_merge, given_ms
 from onceflow.engine.stores.table_partition import ABSENT, Cell
 from onceflow.engine.stores.typed_values import presented_row
+from onceflow.engine.stores.window_type import RowFormat, WindowType
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -73,8 +77,49 @@ def with_sliding(table: StoredTable, merge: Any, grace: Any) -> SlidingWrapper:
     except ConfigError as error:
         raise ConfigError(f"Table {table.name}: {error}") from error
     part = partial(SlidingPartition, windows)
-    table.become(CLOSING._replace(part=part, codec=SlidingCodec, grace=windows))
+    kind = CLOSING._replace(part=part, codec=SlidingCodec, grace=windows)
+    table.become(kind._replace(window_type=SlidingWindowType(windows)))
     return SlidingWrapper(table)
+
+
+@dataclass(frozen=True)
+class SlidingWindowType(WindowType):
+    """Sliding windows, which are stored as blocks of time and merged when they are read."""
+
+    windows: SlidingWindows
+
+    name = "sliding windows"
+    row_format = RowFormat.BLOCK
+    lookback_trait = "window size"
+
+    @property
+    def lookback_ms(self) -> int:
+        """The window size, because a window ends at the timestamp of the read."""
+        return self.windows.size_ms
+
+    def manifest_traits(self) -> dict[str, str]:
+        """Return the window size."""
+        return {self.lookback_trait: f"{self.lookback_ms} ms"}
+
+    def query_results(self, rows: Sequence[FoundRow], at_ms: int | None) -> Iterator[FoundRow]:
+        """Yield, per partition, the window that ends at ``at_ms`` or at the key's newest record."""
+        windows = self.windows
+        for partition in sorted({block.partition for block in rows}):
+            contents = {
+                (
+                    round(block.window[0] * 1000),
+                    round((block.window[1] - block.window[0]) * 1000),
+                ): (block.value)
+                for block in rows
+                if block.partition == partition and block.window is not None
+            }
+            newest_ms = max(content.lasts[-1] for content in contents.values())
+            end_ms = newest_ms if at_ms is None else at_ms
+            start_ms = end_ms - windows.size_ms
+            values = values_between(contents.get, windows.size_ms, start_ms, end_ms)
+            if values:
+                value = merged(windows.merge, values)
+                yield FoundRow(value, (start_ms / 1000, end_ms / 1000), partition)
 
 
 class Encoded(NamedTuple):

@@ -19,7 +19,7 @@ from onceflow.engine.stores.epoch_seal import SealedRows
 from onceflow.engine.stores.expiry import Clock
 from onceflow.engine.stores.stored_table import Grace, StoredTable, TableKind
 from onceflow.engine.stores.table_codec import PlainCodec
-from onceflow.engine.stores.table_partition import ABSENT, Cell, TablePartition
+from onceflow.engine.stores.table_partition import ABSENT, Cell, TableCodec, TablePartition
 from onceflow.state.keys import BOUNDS_BYTES, to_changelog, to_changelog_many
 from onceflow.state.restore import KeyLayout
 from onceflow.state.timer_rows import (
@@ -105,7 +105,7 @@ class TimedPartition(TablePartition):
     """How long after its record a span is due, in ms."""
 
     def __init__(self, codec: TimedCodec, number: int, store: Any) -> None:
-        super().__init__(cast("Any", codec), number, store)
+        super().__init__(cast("TableCodec", codec), number, store)
         self.alarms: dict[bytes, bytes | None] = {}
         self.clock_ms: int | None = None
         self.closing_ms: int | None = None

@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Any
 
-from onceflow.decisions.event_time.sliding_windows import SlidingWindows, values_between
 from onceflow.decisions.query_routing import Read
-from onceflow.engine.event_time.sliding_table import merged
 from onceflow.engine.event_time.windowed_table import WindowedCodec, seconds_of
 from onceflow.engine.execution.external_call_guard import unguarded
 from onceflow.engine.serde.key_identity import Variety, pack_key
 from onceflow.engine.stores.query_lookup import Found, FoundRow, Wanted
+from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.engine.stores.table_codec import PlainCodec
+from onceflow.engine.stores.window_type import RowFormat, WindowType
 from onceflow.engine.tables.row_layouts import (
     SET_LAYOUTS,
     AggregateShape,
-    TableShape,
     shape_of,
     show_encoded,
 )
@@ -31,16 +30,13 @@ from onceflow.state.restore import KeyLayout
 async def look_up(
     answer: Callable[[Question], Awaitable[dict[str, Any]]], source: Any, wanted: Wanted
 ) -> Found:
-    window_ms, after, shape = _ms(wanted.window), wanted.after, shape_of(source)
-    is_sliding = isinstance(shape, TableShape) and shape.has_blocks
-    # A sliding window ends at the time, and its values lie before.
-    reach_ms = source.grace.size_ms if is_sliding else 0
+    window_ms, after, window_type = _ms(wanted.window), wanted.after, _window_type(source)
     question = Question(
         table=source.name,
         key=_encoded_key(source, wanted.key).hex(),
         read=Read(wanted.read),
         at_ms=_ms(wanted.at),
-        from_ms=None if window_ms is None else window_ms - reach_ms,
+        from_ms=None if window_ms is None else window_ms - window_type.lookback_ms,
         to_ms=window_ms,
         after=tuple(map(Position.parse, after.split(","))) if after else (),
         wait_s=wanted.wait_s,
@@ -64,7 +60,7 @@ async def look_up(
         for row in rows
     ]
     return Found(
-        tuple(_of_sliding(source.grace, found, window_ms) if is_sliding else found),
+        tuple(window_type.query_results(found, window_ms)),
         ",".join(each["after"] for each in as_of if each.get("after")),
     )
 
@@ -83,6 +79,11 @@ async def _of_equal_key(
         if error.status != HTTPStatus.BAD_REQUEST:
             raise
         return None  # A worker of an earlier release finds a key only by its own spelling.
+
+
+def _window_type(source: object) -> WindowType:
+    """Return the window type of a table, or the default one for a columnar aggregate."""
+    return source.kind.window_type if isinstance(source, StoredTable) else WindowType()
 
 
 def _ms(moment: Any) -> int | None:
@@ -109,29 +110,8 @@ def _decoder(source: Any) -> Callable[[Any], Any]:
     if show_encoded(shape) is shape:
         return lambda shown: shown
     codec = PlainCodec(source)
-    if isinstance(shape, TableShape) and shape.has_blocks:
+    if _window_type(source).row_format is RowFormat.BLOCK:
         decode = source.codec().decode_value
     else:
         decode = codec.member_of if shape.has_members else codec.decode_value
     return lambda shown: None if shown is None else decode(bytes.fromhex(shown))
-
-
-def _of_sliding(
-    windows: SlidingWindows, blocks: Sequence[FoundRow], last_ms: int | None
-) -> Iterator[FoundRow]:
-    """Yield the window that ends at a time, or at the key's newest record, per partition."""
-    for partition in sorted({block.partition for block in blocks}):
-        contents = {
-            (round(block.window[0] * 1000), round((block.window[1] - block.window[0]) * 1000)): (
-                block.value
-            )
-            for block in blocks
-            if block.partition == partition and block.window is not None
-        }
-        newest_ms = max(content.lasts[-1] for content in contents.values())
-        end_ms = newest_ms if last_ms is None else last_ms
-        start_ms = end_ms - windows.size_ms
-        values = values_between(contents.get, windows.size_ms, start_ms, end_ms)
-        if values:
-            value = merged(windows.merge, values)
-            yield FoundRow(value, (start_ms / 1000, end_ms / 1000), partition)

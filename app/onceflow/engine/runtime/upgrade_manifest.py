@@ -10,8 +10,6 @@ from typing import TYPE_CHECKING, Any, Final
 from faust.types import AgentT
 
 from onceflow.columns.type_inspection import has_fields
-from onceflow.decisions.event_time.session_windows import SessionWindows
-from onceflow.decisions.event_time.sliding_windows import SlidingWindows
 from onceflow.decisions.joins.stream_join import JoinInterval
 from onceflow.decisions.upgrade.manifest import TableDefinition
 from onceflow.decisions.upgrade.standby_planning import Processor
@@ -97,6 +95,8 @@ def _kind_traits(table: StoredTable, context: Context) -> dict[str, str]:
         return {"kind": "wall-clock timers" if table.kind.clock is Clock.WALL else "timers"}
     if isinstance(table, VersionedTable):
         return {"kind": "versioned"}
+    if (window_type := table.kind.window_type).name:
+        return {"kind": window_type.name, **window_type.manifest_traits()}
     match table.grace:
         case JoinInterval(first_ms, last_ms) if isinstance(table, JoinTable):
             labels = [
@@ -106,10 +106,6 @@ def _kind_traits(table: StoredTable, context: Context) -> dict[str, str]:
             sides = ", ".join(sorted(labels))
             interval = f"{first_ms} to {last_ms} ms"
             return {"kind": "join buffer", "interval": interval, "inputs": sides}
-        case SessionWindows(gap_ms):
-            return {"kind": "sessions", "gap": f"{gap_ms} ms"}
-        case SlidingWindows(size_ms):
-            return {"kind": "sliding windows", "window size": f"{size_ms} ms"}
         case _:
             traits = {"kind": _KINDS[table.layout]}
     if table.windows is not None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, Protocol, cast
+
+from faust.types import AppT
 
 from onceflow.engine.clients.context import context_of
 from onceflow.engine.execution.event import current_record
@@ -60,6 +62,13 @@ class Wanted(NamedTuple):
     at: Any
     after: str
     wait_s: float
+
+
+class _Queryable(Protocol):
+    """The attributes that `Lookups` requires of the table or aggregate that it is mixed into."""
+
+    name: str
+    app: AppT
 
 
 class LookupsOfTable:
@@ -126,7 +135,7 @@ class Lookups:
                 return found.value if found else 0
             ```
         """
-        source = cast("Any", self)
+        source = cast("_Queryable", self)
         if current_record() is not None:
             raise OutsideRecord(
                 f"{source.name}.lookup() was called while processing a record. Interactive queries "

@@ -14,7 +14,7 @@ from abc import abstractmethod
 from collections.abc import Callable, ItemsView, Iterator, KeysView, ValuesView
 from copy import copy
 from dataclasses import replace
-from functools import cached_property, wraps
+from functools import cached_property, update_wrapper
 from inspect import isasyncgenfunction, isgeneratorfunction
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
@@ -50,6 +50,7 @@ from onceflow.engine.stores.store_manager import stores_of
 from onceflow.engine.stores.table_codec import PlainCodec
 from onceflow.engine.stores.table_kind_check import has_other_kind
 from onceflow.engine.stores.table_partition import ABSENT, TablePartition, savepoint_of
+from onceflow.engine.stores.window_type import WindowType
 from onceflow.engine.topology.agent_inspection import Mentioned, mentioned_by
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OutsideRecord, TopologyError
@@ -286,6 +287,7 @@ class TableKind(NamedTuple):
         grace: which windows are over at a clock; None if there are none.
         due: finds the due rows of a partition: a class of `closing.Due`.
         text_of: returns the part of a changelog key by which people know it.
+        window_type: describes the windows to queries and operational tools.
     """
 
     part: Callable[[Any, int, Any], TablePartition] = TablePartition
@@ -295,6 +297,7 @@ class TableKind(NamedTuple):
     grace: Grace | None = None
     due: Callable[[Any, Any, int], Any] | None = None
     text_of: Callable[[bytes], bytes] = bytes
+    window_type: WindowType = WindowType()
 
 
 class StoredTable(TableMapping):
@@ -672,7 +675,8 @@ class StoredTable(TableMapping):
     def hand_rows_to(self, rows: TopicT, send: Any) -> None:
         """Let ``send`` call the callback, and send the rows that the callback yields to a topic."""
         self.rows = rows
-        self._on_window_close = cast("Any", wraps(self.callback_function)(send))
+        update_wrapper(send, self.callback_function)
+        self._on_window_close = send
 
     @property
     def callback_function(self) -> Any:

@@ -30,12 +30,11 @@ from onceflow.columns.aggregate_rows import (
 )
 from onceflow.columns.aggregate_spec import AggregateSpec
 from onceflow.columns.json_parsing import plain_json, read_json, text_or_digits
-from onceflow.decisions.event_time.session_windows import SessionWindows
-from onceflow.decisions.event_time.sliding_windows import SlidingWindows
 from onceflow.decisions.event_time.versioned_values import Head
 from onceflow.decisions.joins.stream_join import JoinInterval, Side
 from onceflow.engine.serde.json_codec import is_json, write_json
 from onceflow.engine.serde.typed_json import is_noted, read_value
+from onceflow.engine.stores.window_type import RowFormat
 from onceflow.engine.tables.aggregate import WindowedAggregate
 from onceflow.engine.tables.timers import Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
@@ -96,7 +95,6 @@ class TableShape:
             because Faust writes an earlier end: ``[10.0,19.9]`` contains all times before 20.
         size_ms: length of the longest window; None if it is not known.
         decode: decodes encoded values and members; None shows them as `plain` does.
-        has_blocks: whether a row has the values of many records, as for sliding windows.
     """
 
     layout: KeyLayout
@@ -105,7 +103,6 @@ class TableShape:
     open_ms: int = -99
     size_ms: int | None = None
     decode: Callable[[bytes], Any] | None = None
-    has_blocks: bool = False
     rows_from: ClassVar[bytes] = b""
     """The first store key of the table's own rows."""
 
@@ -453,14 +450,24 @@ def shape_of(source: Any) -> Shape:
         is_session = source.spec.gap_ms is not None
         return SessionsShape(source.spec) if is_session else AggregateShape(source.spec)
     of_json = is_json(source.key_serializer), is_json(source.value_serializer)
-    if isinstance(source, Timers) or isinstance(source.grace, SessionWindows):
-        gap_ms = 0 if isinstance(source, Timers) else source.grace.gap_ms
-        return TimedShape(source.layout, *of_json, gap_ms=gap_ms)
+    if isinstance(source, Timers):
+        return TimedShape(source.layout, *of_json)
     if isinstance(source, VersionedTable):
         return VersionedShape(source.layout, *of_json)
     if isinstance(source.grace, JoinInterval):
         return WaitingShape(source.layout, *of_json, interval=source.grace)
-    if isinstance(source.grace, SlidingWindows):
-        return TableShape(source.layout, *of_json, open_ms=1, has_blocks=True)
     size_ms = None if source.windows is None else int(source.windows.size_s * 1000)
-    return TableShape(source.layout, *of_json, size_ms=size_ms)
+    window_type = source.kind.window_type
+    shape = TableShape(source.layout, *of_json, size_ms=size_ms)
+    return with_row_format(shape, window_type.row_format, window_type.gap_ms)
+
+
+def with_row_format(shape: TableShape, row_format: RowFormat, gap_ms: int = 0) -> TableShape:
+    """Adapt a decoder for one value per row to the row format of a window type."""
+    match row_format:
+        case RowFormat.VALUE:
+            return shape
+        case RowFormat.BLOCK:
+            return replace(shape, open_ms=1, size_ms=None)
+        case RowFormat.SESSIONS:
+            return TimedShape(shape.layout, shape.json_keys, shape.json_values, gap_ms=gap_ms)

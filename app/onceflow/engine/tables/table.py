@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, ClassVar, NoReturn, Self
+from typing import Any, ClassVar, Final, NoReturn, Self
 
 from faust.types import AppT
 from faust.types.windows import WindowT
@@ -11,14 +11,20 @@ from faust.windows import HoppingWindow, TumblingWindow
 
 from onceflow.decisions.event_time.fixed_windows import HoppingWindows
 from onceflow.engine.event_time.grace_window_table import with_grace
-from onceflow.engine.event_time.session_table import with_sessions
-from onceflow.engine.event_time.sliding_table import with_sliding
+from onceflow.engine.event_time.session_table import SessionWindowType, with_sessions
+from onceflow.engine.event_time.sliding_table import SlidingWindowType, with_sliding
 from onceflow.engine.event_time.windowed_table import WINDOWS, WindowWrapper, expiring
 from onceflow.engine.joins.foreign_key_join import JoinWish, join_tables
 from onceflow.engine.stores.query_lookup import Lookups
 from onceflow.engine.stores.stored_table import StoredTable, TableKind
 from onceflow.engine.stores.topic_materialization import follow_topic, keep_latest
+from onceflow.engine.stores.window_type import WindowType
 from onceflow.errors import ConfigError
+
+WINDOW_TYPES: Final[dict[str, type[WindowType]]] = {
+    each.name: each for each in (SlidingWindowType, SessionWindowType)
+}
+"""The window types by name, for tools that have a table's manifest but not its declaration."""
 
 
 class Table(Lookups, StoredTable):

@@ -28,7 +28,6 @@ from typing import Any, NamedTuple
 import orjson
 
 from onceflow.decisions.event_time.grace_period import closed_by
-from onceflow.decisions.event_time.session_windows import SessionWindows
 from onceflow.decisions.topic_identity import KnownTopic
 from onceflow.engine.clients.context import dead_letter_topic
 from onceflow.engine.clients.offset_backup import known_topics
@@ -523,6 +522,4 @@ def late_before_ms(source: Any, clock_ms: int) -> float:
         if spec.gap_ms is not None:
             return closed_ms - spec.gap_ms
         return closed_by(closed_ms, spec.size_ms, spec.step_ms).until_ms
-    if isinstance(source.grace, SessionWindows):
-        return source.grace.over_ms(clock_ms) + 1
-    return source.grace.bounds(clock_ms).some_before_s * 1000
+    return source.kind.window_type.late_before_ms(source.grace, clock_ms)

@@ -6,7 +6,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any, NamedTuple
 
-from onceflow.decisions.event_time.sliding_windows import SlidingWindows
 from onceflow.decisions.rescale import Placing
 from onceflow.engine.event_time.close_delay import windows_of
 from onceflow.engine.runtime.runtime import Runtime, runtime_of
@@ -153,9 +152,8 @@ def _closed_ms(runtime: Runtime, table: Any, number: int, until_ms: int) -> int 
         clock_ms = task.clock.reached_ms(runtime.tasks.clocks.feeds(table, task))
     if clock_ms is None or isinstance(table, Timers):
         return clock_ms
-    if clock is not None and isinstance(table.grace, SlidingWindows):
-        clock_ms -= table.grace.size_ms
-    return clock_ms - windows_of(table).lag_ms
+    lookback_ms: int = 0 if clock is None else table.kind.window_type.lookback_ms
+    return clock_ms - lookback_ms - windows_of(table).lag_ms
 
 
 def _is_same(shape: Shape, stored: Any, made: Any) -> bool:

@@ -22,7 +22,9 @@ from onceflow.engine.tables.row_layouts import (
     VersionedShape,
     WaitingShape,
     Window,
+    with_row_format,
 )
+from onceflow.engine.tables.table import WINDOW_TYPES
 from onceflow.errors import DeserializationError, TaskCorrupted
 from onceflow.kafka.records import Run
 from onceflow.operate.state.table_entries import (
@@ -52,8 +54,6 @@ _SHAPES: Final[dict[str, Shape]] = {
     "set": TableShape(KeyLayout.SETS, json_keys=True, json_values=True),
     "windowed set": TableShape(KeyLayout.WINDOWED_SETS, json_keys=True, json_values=True),
     "windows": TableShape(KeyLayout.WINDOWED, json_keys=True, json_values=True),
-    "sliding windows": TableShape(KeyLayout.WINDOWED, json_keys=True, json_values=True, open_ms=1),
-    "sessions": TimedShape(KeyLayout.WINDOWED, json_keys=True, json_values=True),
     "timers": TimedShape(KeyLayout.WINDOWED, json_keys=True, json_values=True),
     "wall-clock timers": TimedShape(KeyLayout.WINDOWED, json_keys=True, json_values=True),
     "versioned": VersionedShape(KeyLayout.WINDOWED, json_keys=True, json_values=True),
@@ -79,6 +79,9 @@ def shape_for(table: TablePlan, declared: Iterable[Shape]) -> Shape | None:
     kind = table.definition.traits.get("kind", "")
     if (interval := interval_of(table)) is not None:
         return WaitingShape(KeyLayout.WINDOWED, json_keys=True, json_values=True, interval=interval)
+    if kind in WINDOW_TYPES and not table.definition.owner:
+        shape = TableShape(KeyLayout.WINDOWED, json_keys=True, json_values=True)
+        return with_row_format(shape, WINDOW_TYPES[kind].row_format)
     if kind not in _DECLARED_SHAPES:
         return None if table.definition.owner else _SHAPES.get(kind)
     fitting = (each for each in declared if type(each) is _DECLARED_SHAPES[kind])
@@ -88,6 +91,12 @@ def shape_for(table: TablePlan, declared: Iterable[Shape]) -> Shape | None:
 def has_timers(table: TablePlan) -> bool:
     """Return whether a table holds timers that the user has declared."""
     return table.definition.traits.get("kind") == "timers" and not table.definition.owner
+
+
+def lookback_ms(table: TablePlan) -> int:
+    """Return `WindowType.lookback_ms` for a table of which only the manifest is known."""
+    window_type = WINDOW_TYPES.get(table.definition.traits["kind"])
+    return 0 if window_type is None else trait_ms(table, window_type.lookback_trait)
 
 
 def trait_ms(table: TablePlan, trait: str) -> int:

@@ -37,8 +37,8 @@ from onceflow.operate.upgrade.comparison import (
     Outcome,
     has_timers,
     interval_of,
+    lookback_ms,
     shape_for,
-    trait_ms,
 )
 from onceflow.operate.upgrade.input_coverage import InputCoverage, has_windows
 from onceflow.operate.upgrade.unrecorded_corrections import (
@@ -486,7 +486,5 @@ def _closed_ms(
         return None, None
     if has_timers(table):  # The time at which a timer is due includes its grace period.
         return clock_ms, clock_ms - active.windows.lag_ms + standby.windows.lag_ms
-    closed_ms = clock_ms - active.windows.lag_ms
-    if table.definition.traits["kind"] == "sliding windows":
-        closed_ms -= trait_ms(table, "window size")
+    closed_ms = clock_ms - active.windows.lag_ms - lookback_ms(table)
     return closed_ms, closed_ms

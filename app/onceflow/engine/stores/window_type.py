@@ -1,0 +1,81 @@
+"""The interface between a window type and the code that reads its state.
+
+Interactive queries, state inspection, upgrades, replay and the dead-letter tools ask a table's
+`WindowType` and never test for a particular type. To add a type, subclass `WindowType`, set an
+instance as `TableKind.window_type`, and register the class in `WINDOW_TYPES` in
+`engine/tables/table.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from enum import Enum, auto
+from typing import TYPE_CHECKING, ClassVar, Protocol
+
+if TYPE_CHECKING:
+    from onceflow.decisions.event_time.grace_period import LateBounds
+    from onceflow.engine.stores.query_lookup import FoundRow
+
+
+class RowFormat(Enum):
+    """The way in which a window type stores its windows."""
+
+    VALUE = auto()
+    """One row per key and window, which holds the window's value."""
+    BLOCK = auto()
+    """One row per key and block of time, which holds many values in the table's own codec."""
+    SESSIONS = auto()
+    """The rows of a key hold its open windows, whose bounds depend on the records."""
+
+
+class LatenessPolicy(Protocol):
+    """The rule that determines which records are late."""
+
+    def bounds(self, clock_ms: int, /) -> LateBounds:
+        """Return the event times before which records are late at a watermark."""
+        ...
+
+
+class WindowType:
+    """Describes the windows of a table to queries and operational tools.
+
+    The defaults apply to tumbling and hopping windows, and to tables without windows.
+
+    Attributes:
+        name: The table's kind in the upgrade manifest, which is a stored name. If it is empty, the
+            kind follows from the table's key layout.
+        row_format: The format of the stored rows.
+        lookback_trait: The manifest trait that holds `lookback_ms`; empty if there is none.
+    """
+
+    name: ClassVar[str] = ""
+    row_format: ClassVar[RowFormat] = RowFormat.VALUE
+    lookback_trait: ClassVar[str] = ""
+
+    @property
+    def gap_ms(self) -> int:
+        """The time from the last record of a window to its end, if records determine the end."""
+        return 0
+
+    @property
+    def lookback_ms(self) -> int:
+        """How far a read reaches back before its timestamp. Rows are retained that much longer."""
+        return 0
+
+    def manifest_traits(self) -> dict[str, str]:
+        """Return the parameters that an upgrade compares to decide whether state can be reused."""
+        return {}
+
+    def late_before_ms(self, policy: LatenessPolicy, watermark_ms: int) -> float:
+        """Return the event time before which a record is late for at least one of its windows."""
+        return policy.bounds(watermark_ms).some_before_s * 1000
+
+    def query_results(self, rows: Sequence[FoundRow], at_ms: int | None) -> Iterable[FoundRow]:
+        """Convert the stored rows of a key into the results of an interactive query.
+
+        Args:
+            rows: The decoded rows from `lookback_ms` before ``at_ms`` up to ``at_ms``.
+            at_ms: The event time that the query asks for; None if it names none.
+        """
+        del at_ms
+        return rows
