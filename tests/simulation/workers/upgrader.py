@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import traceback
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -25,7 +26,6 @@ from simulation.workers import inputs
 from simulation.workers.ledger import Ledger
 from simulation.workers.model import WRITES, Action, AimedFault, Operation, Side, Sink, Version
 from simulation.workers.oracle_upgrade import UpgradeChecker
-from simulation.workers.plan import JOIN_SOURCES
 from simulation.workers.program import Program
 from simulation.workers.versions import app_id, owner_of
 
@@ -40,6 +40,9 @@ SESSION_S = 2.0
 """Sessions expire early, because a wait with polling workers costs most of a run's CPU time."""
 
 Command = Callable[[Runtime], Awaitable[Any]]
+
+_REORDERED_LIST = re.compile(r"The rebuilt table (list|nested|model)_\w+ is computed from several")
+"""A refusal that is right: timing decides the order of the tags in these tables."""
 
 
 class Upgrader:
@@ -245,10 +248,7 @@ class Upgrader:
             try:
                 await switch(runtime, options, self._say)
             except DataAtRisk as error:
-                # Timing decides the order of a join's pairs, and thus of a list built from them.
-                has_join = any(agent.source in JOIN_SOURCES for agent in self._plan.agents)
-                causes = str(error).splitlines()[:-1]
-                if not (has_join and all("from several topics" in each for each in causes)):
+                if not all(map(_REORDERED_LIST.match, str(error).splitlines()[:-1])):
                     raise
                 await switch(runtime, CutoverOptions(wait_s=WAIT_S, accept=True), self._say)
 
