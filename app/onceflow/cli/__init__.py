@@ -85,7 +85,7 @@ class _LazyGroup(TyperGroup):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self.commands = dict.fromkeys(NOUNS, cast("Any", None))  # for "Did you mean" only
+        self.commands = dict.fromkeys(NOUNS, cast("TyperGroup", None))  # for "Did you mean" only
 
     def list_commands(self, ctx: object) -> list[str]:  # noqa: ARG002
         return list(NOUNS)

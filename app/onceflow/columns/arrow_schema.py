@@ -148,7 +148,7 @@ def _python_type_of(name: str, arrow_type: ArrowType) -> PythonType:
             else python_type(member)
             for member in arrow_type
         }
-        return cast("Any", TypedDict)(name, members)
+        return cast("Callable[[str, Mapping[str, object]], type]", TypedDict)(name, members)
     for matches, found in _PYTHON_OF_ARROW:
         if getattr(pa.types, matches)(arrow_type):
             return found

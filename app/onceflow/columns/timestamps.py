@@ -82,11 +82,16 @@ def ms_of(
             return _ms_of_digits(moment, zone, sent_ms)
         return _ms_of_number(_number(moment), unit)
     if hasattr(moment, "ToDatetime"):
-        moment = cast("Any", moment).ToDatetime(tzinfo=UTC)
+        moment = _protobuf_datetime(moment)
     if not isinstance(moment, date):
         message = f"{moment!r:.60} is not a valid time"
         raise ValueError(message)  # noqa: TRY004 - what is wrong is the record, not the program
     return _ms_of_date(moment, zone, sent_ms)
+
+
+def _protobuf_datetime(timestamp: Any) -> object:
+    """Convert a Protobuf `Timestamp`, whose class this package must not import."""
+    return timestamp.ToDatetime(tzinfo=UTC)
 
 
 def _written(text: str, unit: str | None, sent_ms: int | None) -> str | date:

@@ -51,8 +51,8 @@ def parse_as_record(schema: SchemaText) -> tuple[Any, Mapping[str, Any]]:
     would not find the types that they refer to.
     """
     document: Any = json.loads(schema.text, object_hook=_valid)
-    if isinstance(document, dict) and cast("Any", document).get("type") in RECORDS:
-        return _parsed(schema, cast("Any", document))
+    if isinstance(document, dict) and cast("dict[str, Any]", document).get("type") in RECORDS:
+        return _parsed(schema, cast("dict[str, Any]", document))
     field: dict[str, Any] = {"name": WHOLE, "type": document}
     return _parsed(schema, {"type": "record", "name": WHOLE, "fields": [field]})
 
@@ -60,7 +60,7 @@ def parse_as_record(schema: SchemaText) -> tuple[Any, Mapping[str, Any]]:
 def kind_of(schema: Any) -> Any:
     """Return the word or schema that gives the type of a parsed schema; None for a union."""
     if isinstance(schema, dict):
-        return cast("Any", schema)["type"]
+        return cast("dict[str, Any]", schema)["type"]
     return schema if isinstance(schema, str) else None
 
 
@@ -81,7 +81,7 @@ def record_names(branches: Sequence[Any], named: Mapping[str, Any]) -> dict[int,
 def _parsed(schema: SchemaText, document: Any) -> tuple[Any, Mapping[str, Any]]:
     named: dict[str, Any] = {}
     # Registries accept defaults of another type, such as null for a text, and so do Java's readers.
-    parse = partial(cast("Any", fastavro).parse_schema, _ignore_default_error=True)
+    parse = partial(fastavro.parse_schema, _ignore_default_error=True)
     try:
         for text in schema.references.values():
             parse(json.loads(text, object_hook=_valid), named)
@@ -221,7 +221,7 @@ def _decimal(digits: bytes, schema: Any) -> Decimal:
 
 
 _LOGICAL: Final[Mapping[str, Any]] = {
-    **cast("Any", fastavro.read).LOGICAL_READERS,
+    **cast("Mapping[str, Callable[..., object]]", fastavro.read.LOGICAL_READERS),
     "bytes-decimal": _decimal,
     "fixed-decimal": _decimal,
 }
@@ -259,7 +259,7 @@ class _Readers:
         """Return a reader that converts plain values to the logical type of a schema."""
         if not isinstance(schema, dict):
             return read
-        described = cast("Any", schema)
+        described = cast("dict[str, Any]", schema)
         convert = _LOGICAL.get(f"{described['type']}-{described.get('logicalType')}")
         if convert is None:
             return read
@@ -329,9 +329,11 @@ class _Readers:
     def _is_empty(self, given: Any) -> bool:
         """Return whether values of a type take no byte."""
         schema: Any = self._named.get(given, given) if isinstance(given, str) else given
-        kind: Any = cast("Any", schema).get("type") if isinstance(schema, dict) else schema
+        kind: Any = (
+            cast("dict[str, Any]", schema).get("type") if isinstance(schema, dict) else schema
+        )
         if kind in RECORDS:
-            record = cast("Any", schema)
+            record = cast("dict[str, Any]", schema)
             name: str = record["name"]
             if name not in self._empty:
                 self._empty[name] = False  # One that contains itself has no end, and no values.

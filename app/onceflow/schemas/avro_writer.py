@@ -19,7 +19,7 @@ from datetime import UTC, datetime, timedelta
 from math import inf
 from numbers import Number
 from struct import Struct
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, SupportsInt, TypeAlias, cast
 
 import fastavro
 from fastavro.validation import validate
@@ -56,7 +56,7 @@ def changes_nothing(schema: Any, named: Mapping[str, Any]) -> Check | None:
 def _whole(value: Any) -> None:
     if value.__class__ is int or not isinstance(value, Number):
         return
-    number = cast("Any", value)
+    number = cast("SupportsInt", value)
     if number != int(number):
         raise ValueError(f"{number!r} is not an integer")
 
@@ -382,7 +382,7 @@ def avro_writer(
     prefix: bytes, schema: SchemaText, model: Model | None
 ) -> tuple[Callable[[Any], bytes], Form]:
     """Return the function that writes whole values, and the form in which it takes them."""
-    write_data = cast("Any", fastavro).schemaless_writer
+    write_data = cast("Callable[..., None]", fastavro.schemaless_writer)
     parsed, named = parse_as_record(schema)
     check_defaults(named)
     check, choose = changes_nothing(parsed, named), choices(parsed, named)

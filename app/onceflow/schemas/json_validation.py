@@ -20,10 +20,15 @@ from urllib.parse import urljoin
 import jsonschema
 import referencing
 import regex
+from jsonschema import validators
+from jsonschema.protocols import Validator
 from referencing.jsonschema import DRAFT7, specification_with
 
 from onceflow.limits import JSON_SCHEMA_PATTERNS_S_MAX, JSON_SCHEMA_STEPS_PER_BYTE_MAX
 from onceflow.schemas.registered_schema import SchemaText
+
+_extend = cast("Callable[[type, Mapping[str, object]], type[Validator]]", validators.extend)
+"""`jsonschema.validators.extend`, which has no annotations."""
 
 _REFERENCES = {"$ref", "$dynamicRef", "$recursiveRef"}
 _SHORT_BYTES = 100
@@ -44,7 +49,7 @@ class Patterns:
         def pattern(_: Any, wanted: str, value: Any, __: Any) -> Iterator[Any]:
             if isinstance(value, str) and not self._is_in(wanted, value):
                 text = f"{value!r} does not match {wanted!r}"
-                yield cast("Any", jsonschema).ValidationError(text)
+                yield jsonschema.ValidationError(text)
 
         def pattern_properties(
             validator: Any, schemas: Mapping[str, Any], value: Any, _: Any
@@ -74,7 +79,7 @@ class Patterns:
             "patternProperties": pattern_properties,
             "additionalProperties": additional_properties,
         }
-        return cast("Any", jsonschema).validators.extend(kind, own)
+        return _extend(kind, own)
 
     def _is_in(self, pattern: str, text: str) -> bool:
         begun_s = thread_time()
@@ -123,7 +128,6 @@ def json_check(schema: SchemaText) -> Callable[[bytes], None]:
     Raises:
         ValueError, TypeError, AttributeError, RecursionError: the schema cannot be read.
     """
-    validators, parts = cast("Any", jsonschema).validators, cast("Any", referencing)
     steps = _Steps()
 
     def part(members: dict[str, Any]) -> dict[str, Any]:
@@ -146,8 +150,8 @@ def json_check(schema: SchemaText) -> Callable[[bytes], None]:
     resources = [(urljoin(at, name), each) for name, each in referred.items() for at in places]
     patterns = Patterns()
     kind = validators.validator_for({"$schema": draft}, default=validators.Draft7Validator)
-    registry = parts.Registry().with_resources(resources)
-    kind = validators.extend(patterns.checking(kind), {"multipleOf": _multiple_of})
+    registry = referencing.Registry[Any]().with_resources(resources)
+    kind = _extend(patterns.checking(kind), {"multipleOf": _multiple_of})
     validator = kind(document, registry=registry)
 
     def check(text: bytes) -> None:
@@ -168,7 +172,7 @@ def _multiple_of(validator: Any, step: Any, value: Any, _: Any) -> Iterator[Any]
     """Check a number by its digits: as a float, 19.99 is no multiple of 0.01."""
     if validator.is_type(value, "number") and (_exact(value) / _exact(step)).denominator != 1:
         text = f"{value!r} is not a multiple of {step!r}"
-        yield cast("Any", jsonschema).ValidationError(text)
+        yield jsonschema.ValidationError(text)
 
 
 def _exact(number: Any) -> Fraction:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from google.protobuf import descriptor_pb2, descriptor_pool, text_encoding, text_format
 
@@ -147,7 +147,7 @@ class _Parser:
     def _syntax(self, file: Any, word: str, named: str) -> None:
         file.syntax = named if word == "syntax" else "editions"
         if word == "edition":
-            file.edition = cast("Any", descriptor_pb2).Edition.Value(f"EDITION_{named}")
+            file.edition = descriptor_pb2.Edition.Value(f"EDITION_{named}")
         self._is_proto3 = file.syntax == "proto3"
 
     def _import(self, file: Any) -> None:
@@ -182,9 +182,13 @@ class _Parser:
         outer, inner = found[1] or f"[{_DECIMALS}]", found[2] or found[4]
         text = f"{outer} {{ {inner[1:]}: {text} }}" if inner else f"{outer}: {text}"
         # Confluent's may be newer than its description here, and editions have some of languages.
-        known = {"allow_unknown_extension": True, "allow_unknown_field": found[3] is not None}
         try:
-            cast("Any", text_format).Merge(text, options, **known)
+            text_format.Merge(
+                text,
+                options,
+                allow_unknown_extension=True,
+                allow_unknown_field=found[3] is not None,
+            )
         except text_format.ParseError as error:
             raise ValueError(f"cannot parse the option {name}: {error}") from error
 

@@ -184,7 +184,7 @@ def _any(message: Any) -> Any:
     """Return the message inside as JSON, or its bytes if its type is not known here."""
     for pool in (message.DESCRIPTOR.file.pool, None):
         try:
-            return cast("Any", json_format).MessageToDict(message, descriptor_pool=pool)
+            return json_format.MessageToDict(message, descriptor_pool=pool)
         except TypeError:
             continue
         except (json_format.Error, DecodeError) as error:
@@ -194,7 +194,7 @@ def _any(message: Any) -> Any:
 
 def _json_of(message: Any) -> Any:
     try:
-        return cast("Any", json_format).MessageToDict(message)
+        return json_format.MessageToDict(message)
     except json_format.Error as error:
         raise ValueError(str(error)) from error
 
@@ -215,24 +215,26 @@ def _of_json(kind: Any, value: Any) -> Any:
     pool = kind.file.pool
     if isinstance(value, dict) and "@type" in value:
         try:
-            pool.FindMessageTypeByName(str(cast("Any", value)["@type"]).rpartition("/")[2])
+            pool.FindMessageTypeByName(
+                str(cast("dict[str, Any]", value)["@type"]).rpartition("/")[2]
+            )
         except KeyError:
             pool = descriptor_pool.Default()
-    return cast("Any", json_format).ParseDict(value, made, descriptor_pool=pool)
+    return json_format.ParseDict(cast("dict[str, Any]", value), made, descriptor_pool=pool)
 
 
 def _is_ready(kind: Any, value: Any) -> bool:
     """Return whether the class of a message takes a value: a message, or its fields by name."""
     if isinstance(value, dict) and value and kind.full_name != _STRUCT:
-        return cast("Any", value).keys() <= set(kind.fields_by_name)
-    return hasattr(cast("Any", value), "DESCRIPTOR")
+        return cast("dict[object, object]", value).keys() <= set(kind.fields_by_name)
+    return hasattr(cast("object", value), "DESCRIPTOR")
 
 
 def _check_numbers(value: Any) -> None:
     """Check numbers in a document, which Protobuf keeps as doubles."""
     if isinstance(value, dict | list):
-        inner = cast("Any", value)
-        for each in inner.values() if isinstance(value, dict) else inner:
+        inner = cast("dict[object, object] | list[object]", value)
+        for each in inner.values() if isinstance(inner, dict) else inner:
             _check_numbers(each)
     _double(value)
 

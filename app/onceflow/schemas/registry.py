@@ -58,7 +58,7 @@ class Registry:
         from confluent_kafka import schema_registry  # noqa: PLC0415
 
         _check_urls(url)
-        self._library = cast("Any", schema_registry)
+        self._library = schema_registry
         self.where = url.rpartition("@")[2]
         self._is_in_memory = url.startswith("mock://")
         self._registered: dict[str, Any] = {}
@@ -83,7 +83,8 @@ class Registry:
                 options["ssl.certificate.location"] = str(folder / "tls.crt")
                 options["ssl.key.location"] = str(folder / "tls.key")
         try:
-            self._client = self._library.SchemaRegistryClient.new_client(options)
+            clients = self._library.SchemaRegistryClient
+            self._client = cast("Callable[[object], Any]", clients.new_client)(options)
         except (OSError, ValueError) as error:
             raise ConfigError(
                 f"Cannot create the client for the schema registry {self.where}: {error}. No "
@@ -191,7 +192,7 @@ class Registry:
         """
         try:
             answer = question()
-        except self._library.error.SchemaRegistryError as error:
+        except self._library.SchemaRegistryError as error:
             has_reason = str(error.error_code).startswith(str(_NOT_FOUND))
             if error.http_status_code == _NOT_FOUND and (has_reason or not is_known):
                 return None
@@ -209,7 +210,7 @@ class Registry:
     def _transport_error(self) -> type[Exception]:
         from confluent_kafka.schema_registry.common import _httpx_compat  # noqa: PLC0415
 
-        return cast("Any", _httpx_compat).httpx.HTTPError
+        return _httpx_compat.httpx.HTTPError
 
     def _refusal(self, error: Any) -> OnceflowError:
         if error.http_status_code in _REFUSED:

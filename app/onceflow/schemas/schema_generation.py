@@ -83,10 +83,11 @@ def fitting_json(text: str, latest: str) -> str:
 
     Earlier versions allowed further fields. Registries refuse to withdraw that.
     """
-    found: Any = json.loads(latest)
-    if isinstance(found, dict) and cast("Any", found).get("additionalProperties") is False:
-        return text
-    return json.dumps(json.loads(text, object_hook=_opened))
+    match json.loads(latest):
+        case {"additionalProperties": False}:
+            return text
+        case _:
+            return json.dumps(json.loads(text, object_hook=_opened))
 
 
 def _opened(members: dict[str, Any]) -> dict[str, Any]:

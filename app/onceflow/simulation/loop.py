@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from itertools import count
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 from onceflow.simulation.scheduler import Process
 from onceflow.simulation.threads import ThreadPool
@@ -64,7 +64,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._selector = _Selector(process)
         self._executor = ThreadPool(process, _EXECUTOR_THREADS, "asyncio")
         self._numbers = count()
-        self.set_task_factory(cast("Any", self._make_task))
+        self.set_task_factory(self._make_task)
 
     def time(self) -> float:
         return self._process.monotonic()
@@ -82,7 +82,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return asyncio.wrap_future(pool.submit(func, *args), loop=self)
 
     def _make_task(
-        self, loop: VirtualLoop, coroutine: Coroutine[Any, Any, Any], **options: Any
+        self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any
     ) -> asyncio.Task[Any]:
         return _Task(next(self._numbers), coroutine, loop=loop, **options)
 

@@ -28,7 +28,7 @@ from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
 from pathlib import Path
 from time import monotonic, sleep  # noqa: TID251 - RocksDB's own threads run in real time
-from typing import Any, Final, NoReturn, TypeVar, cast
+from typing import Final, NoReturn, TypeVar, cast
 
 from rocksdict import (
     BlockBasedOptions,
@@ -329,7 +329,7 @@ class Database:
         self.handles: Final[_ByTable[ColumnFamily]] = _ByTable()
         self._write_options: Final = WriteOptions()
         # rocksdict's stub calls it a method; it is a property.
-        cast("Any", self._write_options).disable_wal = True
+        setattr(self._write_options, "disable_wal", True)  # noqa: B010
         wanted = {_TABLE_PREFIX + table for table in tables}
         try:
             present = _families_in(path)

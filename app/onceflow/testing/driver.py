@@ -31,6 +31,7 @@ from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.engine.serde.sink_row_codec import ShownRows
 from onceflow.errors import ConfigError, OnceflowError, ParticipantUnavailable
 from onceflow.ids import Partition
+from onceflow.kafka.poll_thread import PollThread
 from onceflow.testing.idle_partitions import note_silence
 from onceflow.testing.memory_clients import Entry, MemoryLog, MemoryPoll, Record, makers
 
@@ -166,7 +167,7 @@ class TopologyDriver:
         runtime.tune_process = lambda: None  # the process belongs to the test
         runtime.leave = self._left
         poll = MemoryPoll(self._log, runtime.inflow, runtime.membership)
-        runtime.inflow.poll = cast("Any", poll)
+        runtime.inflow.poll = cast("PollThread", poll)
         runtime.inflow.progress.is_at_end = poll.is_at_end
         runtime.inflow.progress.has_ended_since = lambda partition, _: poll.is_at_end(partition)
         runtime.inflow.waits.process_ms = lambda: self._log.ahead_ms

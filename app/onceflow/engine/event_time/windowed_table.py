@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import HoppingWindows
 
 
-_new: Final[Callable[[type[Any]], WindowSet]] = object.__new__
+_new: Final = cast("Callable[[type[Any]], WindowSet]", object.__new__)
 
 _BOUNDS: Final = 2
 """A window is named by its start and its end."""

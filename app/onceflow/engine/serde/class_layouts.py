@@ -15,7 +15,7 @@ from contextlib import suppress
 from copy import deepcopy
 from functools import cache, cached_property
 from types import MemberDescriptorType, SimpleNamespace
-from typing import Any, Final, NamedTuple, cast, get_type_hints
+from typing import Any, Final, NamedTuple, get_type_hints
 
 import msgspec
 from faust.models import Record
@@ -166,7 +166,7 @@ class _TupleLayout(Layout):
 
     def make(self, state: dict[str, Any], detail: Any) -> Any:
         del detail
-        return cast("Any", tuple).__new__(self.cls, [state[name] for name in self.fields])
+        return tuple.__new__(self.cls, [state[name] for name in self.fields])
 
 
 class _RecordLayout(Layout):

@@ -7,7 +7,7 @@ import.
 from __future__ import annotations
 
 import sys
-from typing import Any, cast
+from typing import Any
 
 from faust.models import Record
 from faust.models.base import registry
@@ -71,5 +71,5 @@ def subclasses_of(bases: list[Any]) -> list[Any]:
         cls = left.pop()
         if id(cls) not in found:
             found[id(cls)] = cls
-            left += cast("Any", type).__subclasses__(cls)
+            left += type.__subclasses__(cls)
     return [*found.values()]

@@ -18,6 +18,7 @@ import orjson
 from faust.models import Record, fields
 from faust.models import typing as faust_typing
 from faust.serializers import codecs as faust_codecs
+from faust.types.models import ModelOptions
 from faust.utils import iso8601
 from faust.utils.json import on_default
 
@@ -205,12 +206,18 @@ def decimal_of(value: Any) -> Decimal:
     return Decimal(repr(float(value)) if isinstance(value, float) else value)
 
 
-def _prepare_decimal(field: Any, value: Any, *, coerce: bool | None = None) -> Any:
+def model_options(model: Any) -> ModelOptions:
+    """Return Faust's description of a model class, given the class or an instance."""
+    return model._options  # noqa: SLF001 - Faust has no public accessor
+
+
+def _prepare_decimal(self: Any, value: Any, *, coerce: bool | None = None) -> Any:
     """Do what Faust's field does for a value, but keep its digits."""
-    return decimal_of(value) if field.should_coerce(value, coerce) else value
+    return decimal_of(value) if self.should_coerce(value, coerce) else value
 
 
-_FAUSTS_DECIMAL: Any = cast("Any", faust_typing).str_to_decimal
+_FAUST_TYPING = cast("Any", faust_typing)  # It does not export the function that is patched.
+_FAUSTS_DECIMAL: Callable[[Any], Decimal | None] = _FAUST_TYPING.str_to_decimal
 
 
 def _decimal_inside(value: Any) -> Any:
@@ -240,8 +247,8 @@ def install_json_codec() -> None:
     """Make Faust use this codec and our readers of times and decimals, also in existing models."""
     if type(faust_codecs.codecs["json"]) is faust_codecs.json:
         faust_codecs.codecs["json"] = Json()
-    cast("Any", fields.DecimalField).prepare_value = _prepare_decimal
-    cast("Any", faust_typing).str_to_decimal = _decimal_inside
+    fields.DecimalField.prepare_value = _prepare_decimal
+    _FAUST_TYPING.str_to_decimal = _decimal_inside
     if iso8601.parse is not read_time:
         iso8601.parse = read_time
         _read_times_in(Record)
@@ -268,7 +275,7 @@ def is_translated(record: type[Any]) -> bool:
 
 
 def _has_own_from_data(record: Any) -> bool:
-    return record.from_data.__func__ is not cast("Any", Record.from_data).__func__
+    return record.from_data.__func__ is not Record.from_data.__func__
 
 
 def is_plain(record: type[Any]) -> bool:
@@ -302,10 +309,11 @@ def is_member(record: Any, name: str) -> bool:
     """Return whether a field of a class is a member of the JSON, perhaps converted to its type."""
     if not (isinstance(record, type) and issubclass(record, Record)) or is_translated(record):
         return False
-    options = cast("Any", record)._options  # noqa: SLF001 - as above
+    options = model_options(record)
     field = options.descriptors.get(name)
     return (
-        type(field) in _PLAIN_FIELDS
+        field is not None
+        and type(field) in _PLAIN_FIELDS
         and field.date_parser is read_time
         and options.defaults.get(name) is None
         and not (options.coercions or hasattr(record, "__post_init__"))
@@ -340,11 +348,11 @@ def maker_of(record: type[Any]) -> Callable[[dict[str, Any]], Any]:
 
     if _converts(record):
         return made_by_faust
-    names, new = [*options.fields], cast("Any", object.__new__)
+    names, new = [*options.fields], object.__new__
     empty = dict.fromkeys(names)
     has_defaults = any(default is not None for default in options.defaults.values())
     # Of the class and not of each object, because reading converts no field that would be noted.
-    cast("Any", record).__evaluated_fields__ = set()
+    record.__evaluated_fields__ = set()
 
     def made(members: dict[str, Any]) -> Any:
         # The record takes the mapping over, with members that it has no fields for.

@@ -27,7 +27,7 @@ from faust.types import ModelT
 from onceflow.columns.json_parsing import read_json
 from onceflow.columns.scalar_conversion import plain_scalar
 from onceflow.columns.type_inspection import attributes_of, has_fields
-from onceflow.engine.serde.json_codec import json_of, name_of, write_json
+from onceflow.engine.serde.json_codec import json_of, model_options, name_of, write_json
 from onceflow.engine.serde.typed_json import read_value, write_value
 from onceflow.errors import SerializationError
 
@@ -67,7 +67,7 @@ class _Fields(NamedTuple):
 def _fields_of(cls: Any) -> _Fields | None:
     """Describe a class that compares its objects by their fields; None for other classes."""
     if issubclass(cls, ModelT):
-        options = cast("Any", cls)._options  # noqa: SLF001 - Faust's description of the class
+        options = model_options(cls)
         excluded = [name for name, field in options.descriptors.items() if field.exclude]
         return _Fields(hidden={name: options.defaults.get(name) for name in excluded})
     if not has_fields(cls) or hasattr(cls, "__json__") or cls.__eq__ is object.__eq__:
@@ -104,7 +104,7 @@ def _pydantic_fields(cls: Any) -> _Fields:
 
 def _members(key: Any) -> dict[str, Any]:
     if isinstance(key, ModelT):
-        return {name: getattr(key, name) for name in cast("Any", key)._options.fields}  # noqa: SLF001 - Faust's list
+        return {name: getattr(key, name) for name in model_options(key).fields}
     return attributes_of(key) or {}
 
 
@@ -259,7 +259,7 @@ class Json(NamedTuple):
 def structure_of(key: Any) -> Any:
     """Return a key as its JSON shows it: `Members`, `Unordered`, `Json`, dict, list or scalar."""
     if key is IGNORED or isinstance(key, Members | Unordered | Json | dict):
-        return cast("Any", key)
+        return key
     if isinstance(key, tuple | list | set | frozenset):
         parts = [*cast("Iterable[Any]", key)]
         return parts if isinstance(key, tuple | list) else Unordered(parts)
@@ -334,7 +334,7 @@ def canonical(key: Any) -> bytes:
         return b"[%b]" % b",".join(map(canonical, cast("list[Any]", key)))
     if isinstance(key, datetime) and key.utcoffset() is not None:
         return key_json(key.astimezone(UTC))
-    return _canonical_number(cast("Any", key)) if is_number(key) else key_json(key)
+    return _canonical_number(cast("float | Decimal", key)) if is_number(key) else key_json(key)
 
 
 def is_number(key: Any) -> bool:

@@ -176,7 +176,7 @@ def _tagged(value: Any, form: Form) -> Any:
 def _as_json(value: Any) -> Any:
     """Return what a table without a declared type makes of an object of another class."""
     if isinstance(value, tuple | dict):
-        return tuple(cast("Any", value)) if isinstance(value, tuple) else dict(cast("Any", value))
+        return tuple(value) if isinstance(value, tuple) else dict(value)
     plain = plain_scalar(value)
     return read_json(json_of(value)) if plain is value else plain
 
@@ -415,7 +415,7 @@ class _Entries(Form):
         if cls is defaultdict:
             named = _ALL_FACTORIES.get(factory or "")
             return defaultdict(given.default_factory if given.__class__ is cls else named, found)
-        return found if cls is dict else cast("Any", cls)(found)
+        return found if cls is dict else cast("Callable[[dict[Any, Any]], object]", cls)(found)
 
     def option(self, cls: Any) -> Form | None:
         if cls in _MAPPINGS:

@@ -27,7 +27,7 @@ from onceflow.columns.external_form import ExternalForm, Fields, Syntax, declare
 from onceflow.columns.model_decoding import ModelReader
 from onceflow.columns.type_inspection import has_fields
 from onceflow.engine.clients.context import context_of
-from onceflow.engine.serde.json_codec import is_translated, write_json
+from onceflow.engine.serde.json_codec import is_translated, model_options, write_json
 from onceflow.engine.serde.typed_codecs import is_model_type, model_reader
 from onceflow.errors import ConfigError
 from onceflow.schemas.registered_schema import AVRO, JSON, PROTOBUF, UNION_TYPE, Form
@@ -326,7 +326,7 @@ def model_of(kind: Any) -> Model | None:
         return Model(kind.__name__, {name: ModelField(*each) for name, each in found})
     if not isinstance(kind, type) or not issubclass(kind, Record) or kind is Record:
         return None
-    hints, options = get_type_hints(kind), cast("Any", kind)._options  # noqa: SLF001 - Faust's description of the class
+    hints, options = get_type_hints(kind), model_options(kind)
     fields = {
         field.output_name: ModelField(hints[name], options.defaults.get(name, REQUIRED))
         for name, field in options.descriptors.items()

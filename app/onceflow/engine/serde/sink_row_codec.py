@@ -44,7 +44,7 @@ def _as_list(item: Any) -> Any:
 def _column(value: Any) -> Any:
     """Return the value of a column, with objects in the form in which sinks write them."""
     is_nested = isinstance(value, dict | list | tuple) or has_fields(value.__class__)
-    return _AS_IN_SINKS(value) if is_nested and has_objects(value) else cast("Any", value)
+    return _AS_IN_SINKS(value) if is_nested and has_objects(value) else value
 
 
 class RowCodec(Codec):

@@ -27,6 +27,7 @@ from onceflow.engine.serde.json_codec import (
     is_json,
     is_translated,
     maker_of,
+    model_options,
 )
 from onceflow.engine.serde.key_codecs import topic_key_decoder, topic_key_encoder
 from onceflow.engine.serde.schema_codec import TopicSchemas, naming_codec
@@ -59,7 +60,7 @@ class Codecs(NamedTuple):
 def _record_decoder(model: type[Any], slow: Callable[[bytes | None], Any]) -> Any:
     """Return a decoder of JSON into ``model`` that skips Faust's look-ups where they do nothing."""
     loads, made, names = read_strictly, maker_of(model), fields_taken_over(model)
-    new = cast("Any", object.__new__)
+    new = object.__new__
 
     def decode(raw: Any) -> Any:
         try:
@@ -93,7 +94,7 @@ def _is_made_as(model: type[Any], note: Any) -> bool:
     named = MODELS.get(note.get("ns"))
     if named is None or named is model:
         return True
-    options = cast("Any", named)._options  # noqa: SLF001
+    options = model_options(named)
     return not (options.allow_blessed_key or options.polymorphic_fields)
 
 

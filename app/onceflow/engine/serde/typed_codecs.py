@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from decimal import Decimal
 from functools import cache, lru_cache
-from typing import Any, cast
+from typing import Any
 
 from faust.models import Record
 from faust.types import ModelT
 
 from onceflow.columns.model_decoding import ModelReader, Origin, is_declared, plain
 from onceflow.columns.type_inspection import CLASSES_CACHED_MAX
-from onceflow.engine.serde.json_codec import begins_with_json, is_json, write_json
+from onceflow.engine.serde.json_codec import begins_with_json, is_json, model_options, write_json
 
 _FAUSTS_TYPES = (None, int, float, Decimal, str, bytes)
 """The types that Faust reads itself, apart from its own records."""
@@ -124,5 +124,5 @@ def _is_stock_record(cls: type[Any]) -> bool:
     return (
         issubclass(cls, Record)
         and cls.dumps is Record.dumps
-        and is_json(cast("Any", cls)._options.serializer or "json")  # noqa: SLF001
+        and is_json(model_options(cls).serializer or "json")
     )

@@ -50,7 +50,7 @@ from onceflow.columns.json_parsing import (
     write_plain,
 )
 from onceflow.columns.scalar_conversion import plain_scalar
-from onceflow.engine.serde.json_codec import json_of, name_of
+from onceflow.engine.serde.json_codec import json_of, model_options, name_of
 from onceflow.engine.serde.json_patches import SAME, Tagged, patch_of, patched
 from onceflow.engine.serde.object_state import (
     FACTORIES,
@@ -210,7 +210,7 @@ def read_value(row: bytes, given: type[Any] | None = None) -> Any:
         if note is not None:
             return restored(value, note)
     if value.__class__ is dict and (given is not None or _MODEL in value):
-        options = cast("Any", given)._options if given else None  # noqa: SLF001 - Faust's
+        options = model_options(given) if given else None
         namespace = options.namespace if options else _namespace(value)
         return _model_of(namespace, _with_models(value, is_top=True))
     return _with_models(value) if row.find(_MODEL_BYTES) > 0 else value
@@ -248,7 +248,7 @@ def _with_note(value: Any, given: type[Any] | None) -> bytes:
 
 
 def _names_itself(value: Any) -> bool:
-    return isinstance(value, Record) and cast("Any", value)._options.include_metadata  # noqa: SLF001 - Faust's
+    return isinstance(value, Record) and model_options(value).include_metadata
 
 
 def _form_of_row(data: Any, state: Any, given: type[Any] | None) -> Form:
@@ -269,16 +269,16 @@ def _needs_state(value: Any, is_expected: Callable[[Any], bool]) -> bool:
     if cls is datetime or cls is time:
         return bool(value.fold or zone_of(value))
     if isinstance(value, Record):
-        members = cast("Any", value).asdict().values()
+        members = value.asdict().values()
         return _is_changed_by_faust(value) or any(
             _needs_state(each, _LISTED.__contains__) for each in members
         )
     if not (is_expected(cls) or cls is ExactFloat or cls.__module__ == "numpy"):
         return True
     if isinstance(value, dict):
-        value = [*cast("Any", value), *cast("Any", value).values()]
+        value = [*value, *value.values()]
     is_container = isinstance(value, list | tuple | set | frozenset | deque)
-    return is_container and any(_needs_state(each, is_expected) for each in cast("Any", value))
+    return is_container and any(_needs_state(each, is_expected) for each in value)
 
 
 def _is_changed_by_faust(value: Any) -> bool:
@@ -293,19 +293,20 @@ def _kept_by_faust(model: Any) -> tuple[str, ...] | None:
     """Return the fields with defaults of a model that Faust restores; None for other models."""
     if not issubclass(model, Record):
         return ()
-    options = cast("Any", model)._options  # noqa: SLF001 - Faust's description of the model
+    options = model_options(model)
+    descriptors = cast("list[fields.FieldDescriptor[Any]]", [*options.descriptors.values()])
     runs_code = (
         options.coerce
         or options.coercions
         or options.validation
         or hasattr(model, "__post_init__")
-        or model.__init__ is not cast("Any", model)._model_init  # noqa: SLF001 - the one that Faust writes
+        or model.__init__ is not model._model_init  # noqa: SLF001 - the one that Faust writes
         or any(
             each.exclude or each.coerce or type(each).__module__ != fields.__name__
-            for each in options.descriptors.values()
+            for each in descriptors
         )
     )
-    is_tagged = any(each.tag for each in options.descriptors.values())
+    is_tagged = any(each.tag for each in descriptors)
     classes = (each.cls for each in forms_in(form_of(model)) if each.cls is not None)
     has_others = not all(cls in _LISTED or issubclass(cls, Record) for cls in classes)
     if (runs_code or has_others) and not is_tagged:
@@ -472,8 +473,8 @@ def _note_of_leaf(value: Any) -> str:
 def _note_of_mapping(value: dict[Any, Any]) -> Any:
     name = _MAPPINGS.get(value.__class__, "dict")
     if isinstance(value, defaultdict):
-        factory = cast("Any", value.default_factory)
-        if factory in FACTORIES.values():
+        factory = value.default_factory
+        if factory is not None and factory in FACTORIES.values():
             name = f"defaultdict {factory.__name__}"
     members = _in_runs(note_of(member) for member in value.values())
     keys = None
@@ -491,7 +492,7 @@ def _note_of_mapping(value: dict[Any, Any]) -> Any:
 
 def _note_of_model(value: ModelT) -> Any:
     """Return a model's note; None if its own fields restore it from JSON."""
-    options = cast("Any", value)._options  # noqa: SLF001 - Faust's description of the model
+    options = model_options(value)
     plain = cast("dict[str, Any]", value.to_representation())
     members = _in_runs(note_of(member) for member in plain.values())
     if members is not None:

@@ -10,13 +10,13 @@ import dataclasses
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache, partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 from faust.exceptions import ValueDecodeError
 from faust.types import AppT, ModelT, SchemaT, TopicT
 
 from onceflow.columns.external_form import ExternalForm, Fields, Syntax, has_objects
-from onceflow.columns.model_decoding import is_declared
+from onceflow.columns.model_decoding import ModelReader, is_declared
 from onceflow.columns.type_inspection import (
     CLASSES_CACHED_MAX,
     attributes_of,
@@ -48,11 +48,17 @@ def needs_writer(kind: Any) -> bool:
     return is_model_type(kind) and is_declared(kind)
 
 
+class _JoinTopic(Protocol):
+    """The topic of a stream-stream join, which stands for its input topics."""
+
+    given: Mapping[str, TopicT]
+
+
 def topics_read(app: AppT) -> Iterator[Any]:
     """Yield the topics of agents, which are known before they run, and of running streams."""
     for topic in (*[agent.channel for agent in app.agents.values()], *app.topics):
         if hasattr(topic, "given"):  # the inputs of a join
-            yield from cast("Any", topic).given.values()
+            yield from cast("_JoinTopic", topic).given.values()
         elif isinstance(topic, TopicT):
             yield topic
 
@@ -155,7 +161,7 @@ class ValueWriter:
         """Return the bytes that a Schema Registry format writes; raises as `encode`."""
         reader = self._own_reader()
         if reader is not None and _has_instance(value, reader.classes):
-            model = cast("Any", model_reader(reader.kind))
+            model = cast("ModelReader", model_reader(reader.kind))
             self._check(reader, value, lambda: model.made(_WHOLE_NATIVE(value)))
         return encode(value)
 

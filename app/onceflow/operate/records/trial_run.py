@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Self, cast
+from types import TracebackType
+from typing import Any, Final, NamedTuple, Self
 
 from onceflow.engine.failures.dead_letters import ERROR, STACK, TOPIC
 from onceflow.engine.runtime.runtime import runtime_of
@@ -87,8 +88,13 @@ class Trial:
         await self._life.enter_async_context(self._driver)
         return self
 
-    async def __aexit__(self, *error: object) -> None:
-        await self._life.__aexit__(*cast("Any", error))
+    async def __aexit__(
+        self,
+        error_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        await self._life.__aexit__(error_type, error, traceback)
 
     async def process(self, topic: str, lines: Sequence[Line]) -> None:
         """Process lines as records of a topic.

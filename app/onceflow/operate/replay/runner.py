@@ -18,7 +18,8 @@ from dataclasses import dataclass
 from itertools import chain, groupby
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Self, cast
+from types import TracebackType
+from typing import Any, Final, NamedTuple, Self
 
 from onceflow.decisions.replay_checkpoints import Start, Step, start_at, unrecorded, way
 from onceflow.engine.execution.external_call_guard import opaque_drivers
@@ -217,8 +218,13 @@ class Replay:
             raise
         return self
 
-    async def __aexit__(self, *error: object) -> None:
-        await self._life.__aexit__(*cast("Any", error))
+    async def __aexit__(
+        self,
+        error_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        await self._life.__aexit__(error_type, error, traceback)
 
     def _remade(self) -> frozenset[str]:
         """Return the topics that the application fills itself."""

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial, update_wrapper
 from types import ModuleType
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from onceflow.environment import env
 from onceflow.operate.simulation.call_sites import Origins, current_event, identity_of, line_of
@@ -134,12 +134,12 @@ class Probes:
                 self._seeded = (current_event(), random.Random(a))  # noqa: S311 - as requested
             seed_shared(a, version)
 
-        def seed_instance(generator: random.Random, a: Any = None, version: int = 2) -> None:
-            seed_own(generator, random_bytes(16) if a is None else a, version)
+        def seed_instance(self: random.Random, a: Any = None, version: int = 2) -> None:
+            seed_own(self, random_bytes(16) if a is None else a, version)
 
         _replace(os, {"urandom": random_bytes})
         _replace(random, {"_urandom": random_bytes, "seed": seed_for_record})
-        random.Random.seed = cast("Any", seed_instance)
+        random.Random.seed = seed_instance
 
     def _drawing(self, name: str, replaced: Callable[..., object]) -> Callable[..., object]:
         def draw(*arguments: object, **options: object) -> object:

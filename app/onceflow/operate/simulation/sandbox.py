@@ -65,7 +65,7 @@ class Sandbox:
                 self.on_attempt(START_THREAD)
             start(thread)
 
-        threading.Thread.start = cast("Any", report_and_start)
+        threading.Thread.start = cast("Callable[..., None]", report_and_start)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event not in _EVENTS or (operation := _operation(event, arguments)) is None:

@@ -11,7 +11,7 @@ import socket
 import sys
 from importlib import import_module
 from types import FrameType, ModuleType
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import msgspec
 
@@ -63,7 +63,7 @@ class _Guard:
         self.origins = Origins(UserCode(request.app_path))
         sandbox.on_attempt = self._on_attempt
         self._refuse_kafka_clients()
-        asyncio.BaseEventLoop.getaddrinfo = cast("Any", _getaddrinfo)
+        asyncio.BaseEventLoop.getaddrinfo = _getaddrinfo
 
     def _on_attempt(self, operation: str) -> None:
         code = self.origins.code
@@ -109,8 +109,9 @@ class _Guard:
             import_module(name).__class__ = GuardedModule
 
 
-async def _getaddrinfo(_: object, host: Any, port: Any, **options: Any) -> object:
+async def _getaddrinfo(self: object, host: Any, port: Any, **options: Any) -> list[Any]:
     """Resolve a name on the caller's stack instead of in a pool, so that its line is known."""
+    del self
     return socket.getaddrinfo(host, port, **options)
 
 

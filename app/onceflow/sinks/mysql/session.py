@@ -10,6 +10,7 @@ Imports PyMySQL, as only the modules of this sink do. Must never import Faust.
 from __future__ import annotations
 
 import ssl
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar, Final, cast
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -95,7 +96,7 @@ def code_of(error: MySQLError) -> int:
 
 def blames_data(error: MySQLError) -> bool:
     # A trigger may raise its own numbers, with the SQLSTATE that SQL reserves for users.
-    state = str(cast("Any", error).sqlstate) if isinstance(error, pymysql.Error) else ""
+    state = str(vars(error)["sqlstate"]) if isinstance(error, pymysql.Error) else ""
     return code_of(error) in _DATA_ERRORS or state.startswith(_CLASS_OF_USERS)
 
 
@@ -187,9 +188,13 @@ class _Connection(pymysql.Connection):
         written = [Path(name).stat().st_mtime_ns for name in files]
         key = (*sorted(sslp.items()), *written)
         if key not in self._contexts:
-            made = cast("Any", super())._create_ssl_ctx(sslp)  # noqa: SLF001 - it is our own
-            self._contexts[key] = made
+            self._contexts[key] = cast("_Connection", super())._create_ssl_ctx(sslp)  # noqa: SLF001 - missing from the stubs
         return self._contexts[key]
+
+
+def _query(connection: pymysql.Connection[Any], statement: str) -> int:
+    """Execute a statement without a cursor, and return the number of affected rows."""
+    return cast("Callable[[str], int]", connection.query)(statement)
 
 
 class DbSession(SqlSession[MySQLError]):
@@ -223,7 +228,7 @@ class DbSession(SqlSession[MySQLError]):
                     "install PyMySQL's extra: pip install 'pymysql[rsa]'."
                 ) from error
             for statement in self._settings:
-                cast("Any", self._connection).query(statement)
+                _query(self._connection, statement)
         return self._connection
 
     def execute(self, statement: str) -> list[tuple[Any, ...]]:
@@ -233,7 +238,7 @@ class DbSession(SqlSession[MySQLError]):
 
     def change(self, statement: str) -> int:
         """Run a statement and give the number of rows that it changed, as the server counts."""
-        return cast("Any", self.connection()).query(statement)
+        return _query(self.connection(), statement)
 
     def holds(self, lock: str) -> bool:
         """Whether this connection has the named lock, as far as we know."""
