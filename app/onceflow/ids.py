@@ -9,6 +9,7 @@ from __future__ import annotations
 import secrets
 from base64 import urlsafe_b64encode
 from collections.abc import Callable
+from enum import StrEnum
 from typing import NamedTuple, NewType
 
 Incarnation = NewType("Incarnation", str)
@@ -42,6 +43,28 @@ NO_TOPIC_ID = "AAAAAAAAAAAAAAAAAAAAAA"
 def is_same_topic(topic_id: str, other_id: str) -> bool:
     """Return whether two ids may be those of one topic. Brokers may gain ids in an upgrade."""
     return topic_id == other_id or NO_TOPIC_ID in (topic_id, other_id)
+
+
+class GroupProtocol(StrEnum):
+    """Kafka's group protocol: the classic one, or that of KIP-848."""
+
+    CLASSIC = "classic"
+    CONSUMER = "consumer"
+
+
+class LogFormat(StrEnum):
+    """How log lines are rendered; ``auto`` is console on a terminal and JSON elsewhere."""
+
+    AUTO = "auto"
+    JSON = "json"
+    CONSOLE = "console"
+
+
+class Address(NamedTuple):
+    """The host and port of a Kafka broker's listener."""
+
+    host: str
+    port: int
 
 
 class BranchId(NamedTuple):

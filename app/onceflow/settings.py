@@ -36,6 +36,7 @@ from pydantic import (
 
 from onceflow.decisions.commit.crash_points import CrashAt, crash_at
 from onceflow.errors import ConfigError
+from onceflow.ids import GroupProtocol, LogFormat
 from onceflow.limits import WORKER_PROCESSES_MAX
 from onceflow.safe_text import read_span_ms
 
@@ -100,21 +101,6 @@ class OnStop(StrEnum):
 
     LEAVE = "leave"
     STAY = "stay"
-
-
-class GroupProtocol(StrEnum):
-    """Kafka's group protocol: the classic one, or that of KIP-848."""
-
-    CLASSIC = "classic"
-    CONSUMER = "consumer"
-
-
-class LogFormat(StrEnum):
-    """How log lines are rendered; ``auto`` is console on a terminal and JSON elsewhere."""
-
-    AUTO = "auto"
-    JSON = "json"
-    CONSOLE = "console"
 
 
 class HttpExposure(StrEnum):

@@ -10,13 +10,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from enum import Enum
 from functools import cache
 from typing import Any, Literal
 
 from confluent_kafka import libversion
 
 from onceflow.errors import ConfigError
+from onceflow.ids import GroupProtocol
 from onceflow.kafka.authentication import Authentication, authentication_for
 from onceflow.limits import BATCH_BYTES
 from onceflow.observe.log_events import LogEvent
@@ -29,14 +29,6 @@ Isolation = Literal["read_committed", "read_uncommitted"]
 
 Settings = dict[str, Any]
 """A finished configuration of one librdkafka client. It may hold secrets: never log it."""
-
-
-class GroupProtocol(Enum):
-    """Which group membership protocol the consumer speaks."""
-
-    CLASSIC = "classic"
-    CONSUMER = "consumer"
-    """KIP-848: the broker assigns, incrementally; its session timeout is set on the broker."""
 
 
 _OURS = "onceflow commits offsets inside its transactions"

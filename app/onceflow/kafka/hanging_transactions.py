@@ -31,12 +31,12 @@ from confluent_kafka import KafkaError, KafkaException, TopicCollection, TopicPa
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError, Unreachable
-from onceflow.ids import Partition
+from onceflow.ids import Address, Partition
 from onceflow.kafka.admin import Admin
 from onceflow.kafka.blocking_requests import LATEST, OFFSETS, operation_names
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.transaction_admin import Address, OpenProducer, TransactionAdmin, parse_logged
+from onceflow.kafka.transaction_admin import OpenProducer, TransactionAdmin, parse_logged
 
 TRANSACTION_LOG: Final = "__transaction_state"
 

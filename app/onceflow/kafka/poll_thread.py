@@ -60,10 +60,10 @@ from onceflow.errors import (
     Unreachable,
     invariant,
 )
-from onceflow.ids import Partition
+from onceflow.ids import GroupProtocol, Partition
 from onceflow.kafka.backpressure import DEFAULT_BOUNDS, Bounds, Flight, Flow
 from onceflow.kafka.blocking_requests import OFFSETS
-from onceflow.kafka.configuration import GroupProtocol, Settings
+from onceflow.kafka.configuration import Settings
 from onceflow.kafka.errors import (
     Connection,
     DisconnectLog,

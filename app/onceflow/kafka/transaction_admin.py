@@ -33,17 +33,10 @@ from aiokafka.protocol.types import (
 from confluent_kafka import KafkaError
 
 from onceflow.errors import ConfigError, Unreachable
-from onceflow.ids import Partition
+from onceflow.ids import Address, Partition
 from onceflow.kafka.aiokafka_options import connection_options
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.errors import classify
-
-
-class Address(NamedTuple):
-    """The address of a broker."""
-
-    host: str
-    port: int
 
 
 class OpenProducer(NamedTuple):

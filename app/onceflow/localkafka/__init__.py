@@ -1,8 +1,8 @@
 """A real Apache Kafka in KRaft mode as child processes, for tests, demo, ``dev`` and the CLI.
 
 Decides where Java and Kafka's jars come from, which ports and directories a cluster uses, how its
-brokers live and die, and when the cluster counts as ready. It speaks to the brokers in a few raw
-requests of Kafka's protocol, because it must not import a client library.
+brokers live and die, and when the cluster counts as ready. It sends the brokers a few requests
+that aiokafka's protocol classes encode, and starts no Kafka client.
 
 Must never import: ``onceflow.engine``, ``confluent_kafka``.
 """

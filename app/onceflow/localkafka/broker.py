@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from onceflow.errors import Unreachable
+from onceflow.ids import Address
 from onceflow.localkafka.child_process import Tie, guarded
 from onceflow.localkafka.cluster_config import Node
-from onceflow.localkafka.readiness import Address
 
 _PID_S = 20.0
 """Seconds until the guard must have started Java; it takes a tenth of one."""

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import IO, Self
 
 from onceflow.errors import ConfigError, Unreachable
+from onceflow.ids import Address
 from onceflow.limits import KAFKA_READY_S, KAFKA_STOP_S
 from onceflow.localkafka.broker import Broker, Launch
 from onceflow.localkafka.child_process import Tie
@@ -37,7 +38,7 @@ from onceflow.localkafka.cluster_config import (
     server_properties,
 )
 from onceflow.localkafka.jars import cache_directory, classpath, find_java
-from onceflow.localkafka.readiness import Address, answers, lists_itself, wait_ready
+from onceflow.localkafka.readiness import answers, lists_itself, wait_ready
 
 _START_ATTEMPTS = 4
 """Starts with other ports when another process took one in between; twice has not been seen."""

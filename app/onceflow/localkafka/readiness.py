@@ -5,25 +5,25 @@ topics behind groups and transactions are created at their first use. So a clust
 every broker lists all brokers, a group and a transaction coordinator are found, and a producer id
 is given.
 
-The requests for that are written by hand over a socket, because this room has no client library.
-All are of the oldest kind of encoding (no tagged fields), which Kafka 4 still accepts: Metadata 4,
-FindCoordinator 1, InitProducerId 1. Source: https://kafka.apache.org/protocol (messages by name and
-version).
+aiokafka's protocol classes encode the requests, which go over a plain socket so that no event loop
+is needed. They are imported on first use, because every worker's supervisor imports this package.
 """
+
+# pyright: reportMissingTypeStubs=false
 
 from __future__ import annotations
 
 import socket
-import struct
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import NamedTuple
+from typing import TYPE_CHECKING, Any
 
-_METADATA = 3
-_FIND_COORDINATOR = 10
-_INIT_PRODUCER_ID = 22
+from onceflow.ids import Address
+
+if TYPE_CHECKING:
+    from aiokafka.protocol.api import RequestStruct
 
 _ANSWER_BYTES_MIN = 4
 """An answer begins with a correlation id."""
@@ -37,13 +37,6 @@ class CoordinatorKind(IntEnum):
 
     GROUP = 0
     TRANSACTION = 1
-
-
-class Address(NamedTuple):
-    """Host and port of a broker's listener."""
-
-    host: str
-    port: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,15 +57,12 @@ def metadata(address: Address, timeout_s: float) -> Cluster:
     Raises:
         ProtocolError: the answer is not Kafka's.
     """
-    # An empty list of topics asks for none; the last byte forbids creating any.
-    answer = _ask(address, _METADATA, 4, struct.pack(">i?", 0, False), timeout_s)
-    answer.int32()  # throttle time
-    brokers: dict[int, Address] = {}
-    for _ in range(answer.int32()):
-        node = answer.int32()
-        brokers[node] = Address(answer.string(), answer.int32())
-        answer.string()  # rack
-    return Cluster(answer.string(), brokers)
+    from aiokafka.protocol.metadata import MetadataRequest_v4  # noqa: PLC0415 - slow import
+
+    request = MetadataRequest_v4(topics=[], allow_auto_topic_creation=False)
+    response = _ask(address, request, timeout_s)
+    brokers = {node: Address(host, port) for node, host, port, _ in response.brokers or ()}
+    return Cluster(response.cluster_id or "", brokers)
 
 
 def find_coordinator(
@@ -83,13 +73,11 @@ def find_coordinator(
     Raises:
         ProtocolError: there is no coordinator yet.
     """
-    body = _string(key) + struct.pack(">b", kind)
-    answer = _ask(address, _FIND_COORDINATOR, 1, body, timeout_s)
-    answer.int32()  # throttle time
-    _check(answer.int16(), f"the {kind.name.lower()} coordinator")
-    answer.string()  # error message
-    answer.int32()  # node
-    return Address(answer.string(), answer.int32())
+    from aiokafka.protocol.coordination import FindCoordinatorRequest_v1  # noqa: PLC0415 - slow import
+
+    response = _ask(address, FindCoordinatorRequest_v1(key, kind), timeout_s)
+    _check(response.error_code, f"the {kind.name.lower()} coordinator")
+    return Address(response.host, response.port)
 
 
 def init_producer_id(coordinator: Address, transactional_id: str, timeout_s: float) -> None:
@@ -98,50 +86,30 @@ def init_producer_id(coordinator: Address, transactional_id: str, timeout_s: flo
     Raises:
         ProtocolError: it cannot serve transactions yet.
     """
-    body = _string(transactional_id) + struct.pack(">i", 10_000)
-    answer = _ask(coordinator, _INIT_PRODUCER_ID, 1, body, timeout_s)
-    answer.int32()  # throttle time
-    _check(answer.int16(), "a producer id")
+    from aiokafka.protocol.transaction import InitProducerIdRequest_v0  # noqa: PLC0415 - slow import
+
+    request = InitProducerIdRequest_v0(
+        transactional_id=transactional_id, transaction_timeout_ms=10_000
+    )
+    _check(_ask(coordinator, request, timeout_s).error_code, "a producer id")
 
 
-class _Answer:
-    """Reads an answer's fields in their order."""
-
-    def __init__(self, body: bytes) -> None:
-        self._body = body
-        self._position = 0
-
-    def int16(self) -> int:
-        return int.from_bytes(self._take(2), signed=True)
-
-    def int32(self) -> int:
-        return int.from_bytes(self._take(4), signed=True)
-
-    def string(self) -> str:
-        """A string; the null string reads as an empty one."""
-        return self._take(max(0, self.int16())).decode()
-
-    def _take(self, count: int) -> bytes:
-        taken = self._body[self._position : self._position + count]
-        if len(taken) < count:
-            raise ProtocolError(
-                "the response is truncated; check that this port belongs to a Kafka broker"
-            )
-        self._position += count
-        return taken
-
-
-def _ask(address: Address, api: int, version: int, body: bytes, timeout_s: float) -> _Answer:
-    header = struct.pack(">hhi", api, version, 1) + _string("onceflow-localkafka")
-    request = header + body
+def _ask(address: Address, request: RequestStruct, timeout_s: float) -> Any:
+    """Send a request on a new connection, and return the decoded response."""
+    header = request.build_request_header(correlation_id=1, client_id="onceflow-localkafka")
+    frame = header.encode() + request.encode()
     with socket.create_connection(address, timeout=timeout_s) as connection:
-        connection.sendall(struct.pack(">i", len(request)) + request)
+        connection.sendall(len(frame).to_bytes(4) + frame)
         size = int.from_bytes(_receive(connection, 4), signed=True)
         if not _ANSWER_BYTES_MIN <= size <= _ANSWER_BYTES_MAX:
             raise ProtocolError(f"port {address.port} does not use the Kafka protocol")
-        answer = _Answer(_receive(connection, size))
-    answer.int32()  # correlation id
-    return answer
+        body = _receive(connection, size)[_ANSWER_BYTES_MIN:]
+    try:
+        return request.RESPONSE_TYPE.decode(body)
+    except ValueError as error:
+        raise ProtocolError(
+            "the response is truncated; check that this port belongs to a Kafka broker"
+        ) from error
 
 
 def _receive(connection: socket.socket, count: int) -> bytes:
@@ -154,11 +122,6 @@ def _receive(connection: socket.socket, count: int) -> bytes:
         parts.append(part)
         missing -= len(part)
     return b"".join(parts)
-
-
-def _string(text: str) -> bytes:
-    encoded = text.encode()
-    return struct.pack(">h", len(encoded)) + encoded
 
 
 def _check(error: int, what: str) -> None:

@@ -23,12 +23,12 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime
-from enum import StrEnum
 from pathlib import Path
 from textwrap import indent
 from typing import Any, Final, NamedTuple, TextIO, cast
 
 from onceflow.environment import env
+from onceflow.ids import LogFormat
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.redaction import HIDDEN, is_secret, redact
 from onceflow.safe_text import json_of, on_one_line, readable
@@ -217,15 +217,6 @@ _screen: TextIO | None = None
 
 _context_keys: ContextVar[dict[str, object]] = ContextVar("log_keys")
 """Keys of the lines of what runs in this context."""
-
-
-class LogFormat(StrEnum):
-    """How lines look."""
-
-    AUTO = "auto"
-    """For people if the stream is a terminal, else JSON."""
-    JSON = "json"
-    CONSOLE = "console"
 
 
 class EventLogger:

@@ -35,7 +35,7 @@ from onceflow.ids import SCHEME, new_incarnation
 from onceflow.limits import LEFT_TASKS_S
 from onceflow.name_suffix import INPUTS, INTO, is_elsewhere
 from onceflow.observe import logs
-from onceflow.observe.logs import INSTALLED, LogFormat
+from onceflow.observe.logs import INSTALLED
 from onceflow.state.directory import require_writable
 
 _MISTAKES = (ArithmeticError, AttributeError, ImportError, LookupError, NameError, TypeError)
@@ -92,7 +92,7 @@ class Worker(faust.Worker):
         if logging_config is None and not app.conf.logging_config:
             stream = open(logfile, "a", encoding="utf-8") if isinstance(logfile, str) else logfile  # noqa: PTH123, SIM115 - lives as long as the process
             level = logging.getLevelName(level_number(loglevel or "INFO"))
-            log_format = LogFormat(runtime_of(app).settings.log_format.value)
+            log_format = runtime_of(app).settings.log_format
             logging_config = logs.logging_config(level=level, log_format=log_format, stream=stream)
         super().__init__(
             app,

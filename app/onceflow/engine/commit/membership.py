@@ -15,7 +15,7 @@ from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
 from onceflow.kafka.broker_probe import supported_requests
-from onceflow.kafka.configuration import GroupProtocol, Hooks, consumer_config
+from onceflow.kafka.configuration import Hooks, consumer_config
 from onceflow.kafka.errors import OffsetOutOfRange
 from onceflow.kafka.membership import Assignment, require_protocol
 from onceflow.kafka.offsets import Stability
@@ -31,7 +31,7 @@ from onceflow.observe.catalogue import RebalanceKind
 from onceflow.observe.health import WorkerState
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.settings import GroupProtocol as SettingsGroupProtocol
+from onceflow.settings import GroupProtocol
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import Context
@@ -111,7 +111,7 @@ class Membership:
     async def subscribe(self, topics: list[str]) -> None:
         """Subscribe to these topics; the first call joins the group."""
         inflow, settings = self.inflow, self.context.settings
-        if inflow.poll is None and settings.group_protocol is SettingsGroupProtocol.CONSUMER:
+        if inflow.poll is None and settings.group_protocol is GroupProtocol.CONSUMER:
             asked = self.clients.config
             require_protocol(await asyncio.to_thread(supported_requests, asked, OFFSETS_S_MAX))
         is_changed = self.tasks.lasting_name.begins_to_read(self._counted(topics))
@@ -136,7 +136,7 @@ class Membership:
             self.clients.config,
             self.context.app.conf.id,
             worker_id=self._name,
-            protocol=GroupProtocol(settings.group_protocol.value),
+            protocol=settings.group_protocol,
             session_timeout_ms=settings.session_timeout_ms,
             max_poll_interval_ms=settings.max_poll_interval_ms,
             hooks=Hooks(
@@ -196,7 +196,7 @@ class Membership:
         killed worker until its session ends, and keeps the partitions of a stopped one so long.
         """
         settings = self.context.settings
-        is_classic = settings.group_protocol is SettingsGroupProtocol.CLASSIC
+        is_classic = settings.group_protocol is GroupProtocol.CLASSIC
         return settings.worker_id if is_classic or settings.is_explicit("worker_id") else None
 
     @property
@@ -256,7 +256,7 @@ class Membership:
         self._assigned_s = env.monotonic()
         counts = self.context.partition_counts
         try:
-            if self.context.settings.group_protocol is SettingsGroupProtocol.CLASSIC:
+            if self.context.settings.group_protocol is GroupProtocol.CLASSIC:
                 self._check_split(assignment.partitions)
             absent = missing(assignment.partitions, counts)
         except OnceflowError as error:

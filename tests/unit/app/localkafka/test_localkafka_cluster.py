@@ -102,7 +102,7 @@ def test_a_coordinator_is_an_address_and_an_error_code_is_told():
 
 def test_a_producer_id_that_is_refused_is_an_error():
     with (
-        _server(_frame(struct.pack(">ih", 0, 16))) as address,
+        _server(_frame(struct.pack(">ihqh", 0, 16, -1, -1))) as address,
         pytest.raises(ProtocolError, match="error code 16"),
     ):
         init_producer_id(address, "x", PATIENCE_S)
