@@ -55,7 +55,7 @@ def program(request, schema_registry):
         sys.modules[name] = module
         exec(compile(text, guide, "exec"), vars(module))
         runtime = runtime_of(module.app)
-        runtime.settings = runtime.settings.model_copy(
+        runtime.context.settings = runtime.context.settings.model_copy(
             update={"schema_registry": schema_registry.url}
         )
         return module

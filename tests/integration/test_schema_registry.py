@@ -392,7 +392,7 @@ async def test_records_wait_for_a_registry_that_is_away(
             await driver.feed(source, of_number(old) + b"\x06ann\x0a", partition=0)
             await driver.settle()
             runtime = runtime_of(app)
-            runtime.schemas.close()  # and its connections
+            runtime.context.schemas.close()  # and its connections
             server.close()
             await driver.feed(source, of_number(new) + b"\x06bob\x0a\0", partition=0)
             await driver.feed(source, of_number(old) + b"\x06cat\x0a", partition=0)
@@ -402,11 +402,11 @@ async def test_records_wait_for_a_registry_that_is_away(
             assert len(seen) == 1
             assert "is unavailable" in waits.why
             runtime.watch()
-            assert not runtime.health.ready().ok
-            runtime.settings = runtime.settings.model_copy(
+            assert not runtime.context.health.ready().ok
+            runtime.context.settings = runtime.context.settings.model_copy(
                 update={"schema_registry": schema_registry.url}
             )
-            runtime.schemas.close()
+            runtime.context.schemas.close()
             await driver.settle()
             assert [order.customer for order in seen] == ["ann", "bob", "cat"]
             assert not waits.why

@@ -237,7 +237,7 @@ def cancelled_cutover(upgrade):
     cancelled = _logged(upgrade, "cutover_cancelled")
 
     def stall():
-        succession = active.runtime.succession
+        succession = active.runtime.context.succession
         upgrade.simulation.wait_until(lambda: succession.heard.stage is Stage.FINISHES, 20)
         standby.pause()
 
@@ -256,7 +256,7 @@ def copy_lag(upgrade):
         while True:
             standby = upgrade.workers.get(2)
             if standby is not None and standby.app is not None:
-                lines = standby.runtime.metrics.exposition().decode().splitlines()
+                lines = standby.runtime.context.metrics.exposition().decode().splitlines()
                 lags.extend(each for each in lines if each.startswith("onceflow_upgrade_copy_lag"))
             upgrade.simulation.sleep(1)
 

@@ -35,7 +35,7 @@ def config(
 
     Example: onceflow config shop:app --explain
     """
-    settings = effective_settings() if app_path is None else runtime_at(app_path).settings
+    settings = effective_settings() if app_path is None else runtime_at(app_path).context.settings
     columns = ("name", "value", "source", "doc") if explain else ("name", "value")
     rows = [{column: row._asdict()[column] for column in columns} for row in settings.explain()]
     print_result(rows, output, print_table)

@@ -94,7 +94,7 @@ async def _done(runtime: Runtime, wish: Wish) -> dict[str, Any]:
     from onceflow.operate.upgrade.versions import versions_of
 
     own, options = runtime.app.conf.id, replace(wish.options(), with_calls=wish.with_calls)
-    wait_s = wish.wait_s if wish.switch and runtime.settings.upgrade_from else 0.0
+    wait_s = wish.wait_s if wish.switch and runtime.context.settings.upgrade_from else 0.0
     with closing(await versions_of(runtime, wait_s, say)) as versions:
         gap_s = None
         if wish.switch and (await versions.look(own)).role.stage is Stage.SPEAKS:

@@ -82,7 +82,7 @@ def with_names(runtime: Runtime) -> Runtime:
     """Return the engine of a command that works without Kafka, with the topic names found there."""
     from onceflow.engine.runtime.repartition_names import adopt_names, may_lack_flag
 
-    if may_lack_flag(runtime):
+    if may_lack_flag(runtime.context):
         adopt_names(runtime)
     return runtime
 

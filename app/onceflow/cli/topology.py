@@ -71,8 +71,8 @@ def topology(
 
     runtime = with_names(runtime_at(app_path))
     found = topology_of(runtime)
-    needed = resources_of(found, runtime.settings)
-    if resources and (keep_ms := runtime.settings.keep_past_ms):
+    needed = resources_of(found, runtime.context.settings)
+    if resources and (keep_ms := runtime.context.settings.keep_past_ms):
         needed = replace(needed, past=_cost(app_path, found, keep_ms))
     if rules == "prefixed":
         needed = with_prefixes(needed)

@@ -97,11 +97,11 @@ def _group_of(app: Any) -> Generator[Settings]:
     from onceflow.supervisor.embedded_coordinator import hosted_group, in_directory, present_address
 
     runtime = runtime_of(app)
-    if runtime.settings.coordinator is not None:
-        yield runtime.settings
+    if runtime.context.settings.coordinator is not None:
+        yield runtime.context.settings
         return
     directory = group_directory(app)
     present = present_address(directory)
     with hosted_group(in_directory(directory)) if present is None else nullcontext(present) as at:
         use_group(app, at)
-        yield runtime.settings
+        yield runtime.context.settings

@@ -59,7 +59,7 @@ async def hand_back(app: Any) -> list[HandedBack]:
             "was changed. See app/docs/blue-green.md."
         )
     done: list[HandedBack] = []
-    sources = {source.changelog_topic_name: source for source in runtime.sources()}
+    sources = {source.changelog_topic_name: source for source in runtime.state_registry.sources()}
     for topic, description in (await runtime.clients.admin.topics(sources)).items():
         for number in range(description.partition_count):
             partition = Partition(topic, number)

@@ -34,18 +34,22 @@ def decoded(schemas: Schemas, raw: bytes | None) -> Any:
 def schemas_of(target: Target, topic: str) -> Generator[Schemas | None]:
     """Yield the schemas for a topic's records; None if no application says that they name any."""
     runtime = target.runtime
-    if runtime is None or topic not in runtime.naming or runtime.settings.schema_registry is None:
+    if (
+        runtime is None
+        or topic not in runtime.topic_registry.naming
+        or runtime.context.settings.schema_registry is None
+    ):
         yield None
         return
-    with closing(runtime.schemas) as schemas:
+    with closing(runtime.context.schemas) as schemas:
         yield schemas
 
 
 def decoded_parts(app: Any, key: bytes | None, value: bytes | None) -> dict[str, Any]:
     """Return ``key_decoded`` and ``value_decoded``, without those that `decoded` cannot decode."""
     runtime = runtime_of(app)
-    if runtime.settings.schema_registry is None:
+    if runtime.context.settings.schema_registry is None:
         return {}
-    with closing(runtime.schemas) as schemas:
+    with closing(runtime.context.schemas) as schemas:
         found = {"key_decoded": decoded(schemas, key), "value_decoded": decoded(schemas, value)}
     return {name: part for name, part in found.items() if part is not None}

@@ -67,11 +67,16 @@ def plan_change(app: Any, source: StateSource, key: str, value: str | None) -> C
         value: JSON, or text; None deletes the row.
     """
     runtime = runtime_of(app)
-    table = next(each for each in runtime.sources() if each.name == source.table)
-    joined = [name for join in runtime.table_joins for name in (join.left.name, join.right.name)]
+    table = next(each for each in runtime.state_registry.sources() if each.name == source.table)
+    joined = [
+        name
+        for join in runtime.state_registry.table_joins
+        for name in (join.left.name, join.right.name)
+    ]
     shape = source.shape
     if (
-        not isinstance(shape, TableShape)
+        not isinstance(table, StoredTable)
+        or not isinstance(shape, TableShape)
         or type(shape) is not TableShape
         or shape.layout is not KeyLayout.PLAIN
         or table.followed

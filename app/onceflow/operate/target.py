@@ -40,9 +40,9 @@ class Target:
 
         Topics that tables follow start at their first record in any case.
         """
-        if self.runtime is None or topic in self.runtime.followed:
+        if self.runtime is None or topic in self.runtime.state_registry.followed:
             return ResetPolicy.EARLIEST
-        return self.runtime.reset_policy
+        return self.runtime.context.reset_policy
 
 
 def runtime_in(app: Any) -> Runtime:
@@ -65,7 +65,7 @@ def target_of_app(app: Any, broker: str | None) -> Target:
     if broker is not None:
         config = dataclasses.replace(config, bootstrap_servers=bootstrap_of(broker))
     runtime.clients.config = config
-    return Target(config, runtime.settings, runtime)
+    return Target(config, runtime.context.settings, runtime)
 
 
 def target_of_broker(broker: str | None, settings: Settings) -> Target:

@@ -77,10 +77,11 @@ async def family_of(runtime: Parts, *others: str, read: NotesReader | None = Non
 
     Without ``read``, notes behind the open transaction of a killed process are not waited for.
     """
-    own, exactly = str(runtime.app.conf.id), read or partial(settled_notes, runtime)
+    own = str(runtime.app.conf.id)
+    exactly = read or partial(settled_notes, runtime.clients, runtime.declarations)
     notes: dict[str, Notes] = {}
     # A standby is unknown to the active version until a command has given both their roles.
-    for name in (own, *await namesakes(runtime)):
+    for name in (own, *await namesakes(runtime.context, runtime.clients)):
         with suppress(ConfigError):  # The ACLs need not cover them; the lineage is read again.
             notes[name] = notes.get(name) or await exactly(name)
 
@@ -90,7 +91,7 @@ async def family_of(runtime: Parts, *others: str, read: NotesReader | None = Non
         return notes[name]
 
     notes.setdefault(own, {})
-    for name in filter(None, (*others, runtime.settings.predecessor)):
+    for name in filter(None, (*others, runtime.context.settings.predecessor)):
         await cached(name)
     active, seen = own, set[str]()
     while (later := _successor(active, notes)) and later not in seen and await cached(later):

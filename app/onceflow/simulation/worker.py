@@ -202,17 +202,19 @@ class Worker:
         app.conf.web_enabled = False
         app.conf.topic_allow_declare = True
         runtime = runtime_of(app)
-        runtime.settings = runtime.settings.model_copy(update={"http": "off", "coordinator": None})
+        runtime.context.settings = runtime.context.settings.model_copy(
+            update={"http": "off", "coordinator": None}
+        )
         runtime.ledger.is_required = False
-        runtime.is_guest = False
+        runtime.context.is_guest = False
         runtime.tune_process = lambda: None
-        leave = runtime.leave
+        leave = runtime.context.leave
 
         def record_and_leave(error: BaseException, exit_code: int) -> None:
             self._error = error
             leave(error, exit_code)
 
-        runtime.leave = record_and_leave
+        runtime.context.leave = record_and_leave
 
     def _crash(self, process: Process, error: BaseException) -> None:
         """End the process after an exception that ended one of its threads."""

@@ -152,7 +152,7 @@ class TopologyDriver:
         app.conf.topic_allow_declare = True
         if self._sinks == "records":
             _rows_become_records(app)
-        runtime.settings = runtime.settings.model_copy(
+        runtime.context.settings = runtime.context.settings.model_copy(
             update={
                 "http": "off",
                 "keep_past": "off",
@@ -163,9 +163,9 @@ class TopologyDriver:
         )
         runtime.clients.makers = makers(self._log)
         runtime.ledger.is_required = False
-        runtime.is_guest = False  # errors end the test as they would end a worker
+        runtime.context.is_guest = False  # errors end the test as they would end a worker
         runtime.tune_process = lambda: None  # the process belongs to the test
-        runtime.leave = self._left
+        runtime.context.leave = self._left
         poll = MemoryPoll(self._log, runtime.inflow, runtime.membership)
         runtime.inflow.poll = cast("PollThread", poll)
         runtime.inflow.progress.is_at_end = poll.is_at_end
@@ -216,7 +216,7 @@ class TopologyDriver:
 
     def _end_branches(self) -> None:
         """End branches that a failed worker left prepared in real sinks: they would lock tables."""
-        own, log = self._runtime.incarnation, self._log
+        own, log = self._runtime.context.incarnation, self._log
         committed = [parse(log.committed(each).metadata) for each in log.all_partitions()]
         last = max((each.commit_epoch for each in committed if each), default=0)
         opened = self._runtime.participants.rows.opened
@@ -355,7 +355,7 @@ class TopologyDriver:
         if seconds < 0:
             raise ConfigError(f"Time cannot be advanced by {seconds} s: it can only move forward.")
         clocks, before = self._runtime.tasks.clocks, list[TaskClock]()
-        moves_windows = seconds * 1000 >= self._runtime.settings.idle_after_ms
+        moves_windows = seconds * 1000 >= self._runtime.context.settings.idle_after_ms
         await self._commit_epoch()  # from here on every partition is known to be quiet
         if moves_windows:
             note_silence(clocks, self._runtime.graph)

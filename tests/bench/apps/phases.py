@@ -31,6 +31,6 @@ def write_phases(app):
         file.write(orjson.dumps({"at": time.time(), **phases}) + b"\n")
 
     gc.callbacks.append(on_collection)
-    board = runtime_of(app).board
+    board = runtime_of(app).context.board
     show = board.ended
     board.ended = lambda ended: (on_epoch(ended), show(ended))

@@ -215,7 +215,9 @@ def topic(app, name):
 
 def state(world, name, wish):
     """Return the rows that the command would show of a table."""
-    [source] = [each for each in runtime_of(world.make_app()).sources() if each.name == name]
+    [source] = [
+        each for each in runtime_of(world.make_app()).state_registry.sources() if each.name == name
+    ]
     numbers = tuple(each.number for each in world.log.partitions(source.changelog_topic_name))
     found = StateSource(name, source.changelog_topic_name, shape_of(source), numbers)
     with world.monkeypatch.context() as memory:

@@ -14,7 +14,7 @@ class Rebalancing:
 
     def __init__(self, app):
         self._runtime = runtime_of(app)
-        self._runtime.settings = self._runtime.settings.model_copy(
+        self._runtime.context.settings = self._runtime.context.settings.model_copy(
             update={"group_protocol": GroupProtocol.CONSUMER}
         )
         self._numbers = count(100)

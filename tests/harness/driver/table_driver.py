@@ -33,7 +33,7 @@ def make_app(**options):
     options = {"topic_partitions": PARTITIONS, "web_enabled": False, **options}
     app = faust.App("tables", broker="onceflow://localhost:1", **options)
     app.finalize()
-    runtime_of(app).partition_counts[SOURCE] = PARTITIONS
+    runtime_of(app).context.partition_counts[SOURCE] = PARTITIONS
     return app
 
 
@@ -115,7 +115,10 @@ class TableDriver:
     async def commit(self):
         """Seal, commit and apply an epoch; returns its changelog records by (table, partition)."""
         produced = {}
-        callbacks = Callbacks(self.runtime, self.runtime.gate, self.runtime.tasks.open, GivenUp())
+        runtime = self.runtime
+        callbacks = Callbacks(
+            runtime.context, runtime.state_registry, runtime.sender, runtime.tasks.open, GivenUp()
+        )
         await close_due(callbacks, self.runtime.tasks.clocks)
         changes = {}
         for table in self.tables:

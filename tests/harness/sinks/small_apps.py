@@ -32,7 +32,7 @@ async def feed(driver, *words, partition=0):
 
 
 def sample(app, name, **labels):
-    text = runtime_of(app).metrics.exposition().decode()
+    text = runtime_of(app).context.metrics.exposition().decode()
     wanted = name + (
         "{" + ",".join(f'{k}="{v}"' for k, v in labels.items()) + "}" if labels else ""
     )

@@ -109,7 +109,7 @@ def stopped_app(bench):
     app = bench.make_app()
     return app, {
         each.name: StateSource(each.name, each.changelog_topic_name, shape_of(each), (0,))
-        for each in runtime_of(app).sources()
+        for each in runtime_of(app).state_registry.sources()
     }
 
 

@@ -118,7 +118,9 @@ class Operator:
             ending.until = RunUntil.CLOSED
             await ending.reached()
 
-        self._simulation.wait_until(lambda: worker.runtime and worker.runtime.subscribed, STOP_S)
+        self._simulation.wait_until(
+            lambda: worker.runtime and worker.runtime.context.subscribed, STOP_S
+        )
         process, is_finished = worker.process, False
         try:
             worker.call(finish, 2 * STOP_S)

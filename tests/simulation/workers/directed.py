@@ -283,7 +283,7 @@ def outage_at_each_step(simulation: Simulation) -> None:
     """
     script = Script(simulation)
     [worker] = script.start_group(1)
-    health, random = worker.runtime.health, simulation.scheduler.random("script")
+    health, random = worker.runtime.context.health, simulation.scheduler.random("script")
     points = [*CrashPoint]
     in_commit = random.choice(points[: points.index(CrashPoint.AFTER_FINISH) + 1])
     for point in (in_commit, random.choice(_RECOVERY_POINTS)):
@@ -378,13 +378,13 @@ def scan_during_claim(simulation: Simulation) -> None:
     owner, claimer, scanner = sorted(
         script.start_group(3), key=lambda each: not each.runtime.membership.assigned
     )
-    remove_late_branch = script.prepare_late(claimer.runtime.incarnation)
+    remove_late_branch = script.prepare_late(claimer.runtime.context.incarnation)
     fenced, scanned = simulation.scheduler.event(), simulation.scheduler.event()
     prepared = script.once(CrashPoint.AFTER_PREPARE, lambda _: scanned.wait(3))
 
     async def scan(app: Any) -> None:
         runtime = runtime_of(app)
-        steps = branch_recovery.scan_branches(runtime.incarnation)
+        steps = branch_recovery.scan_branches(runtime.context.incarnation)
         effect = next(steps)
         while not isinstance(effect, branch_recovery.ScanEnded):
             answer = await runtime.branches.perform(effect)

@@ -85,7 +85,7 @@ def _followed_tables(plan: Plan) -> dict[str, dict[str, str]]:
 def check_changelogs(ledger: Ledger, kafka: Cluster, app: Any, stores: Stores) -> Iterator[Problem]:
     """Check that a restore would give the stores of the tables that `Ledger` does not follow."""
     plan = ledger.plan
-    for source in runtime_of(app).sources():
+    for source in runtime_of(app).state_registry.sources():
         name = common_name(source.name)
         if name in plan.tables_of(Step.SET):
             found = [(row.key, row.value) for row in _changelog_rows(plan, kafka, source)]

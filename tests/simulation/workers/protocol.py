@@ -117,7 +117,11 @@ class ProtocolChecker:
         kafka = self._simulation.kafka
         for worker in self._simulation.workers:
             runtime = worker.runtime
-            if runtime is None or runtime.incarnation != marker.incarnation or runtime.gate.closed:
+            if (
+                runtime is None
+                or runtime.context.incarnation != marker.incarnation
+                or runtime.gate.closed
+            ):
                 continue
             is_next = runtime.inbox.machine.commit_epoch == marker.commit_epoch + 1
             if is_next and not kafka.lag(APP_ID, {each.topic for each in self._last}):
@@ -130,5 +134,5 @@ class ProtocolChecker:
         worker = next(e for e in simulation.workers if e.process is simulation.scheduler.current)
         committed = {each.branch for each in self._last.values()}
         for branch in committed.intersection(self._database.prepared):
-            if branch.incarnation == worker.runtime.incarnation:
+            if branch.incarnation == worker.runtime.context.incarnation:
                 simulation.report("INV-2PC-5: prepared before the last epoch finished", str(branch))

@@ -300,7 +300,9 @@ class Upgrader:
     async def _run_command(self, command: Command) -> None:
         self._command = self._simulation.scheduler.current
         runtime = runtime_of(self._program.make_app(None, self._new.number))
-        runtime.has_predecessor = True  # The command line finds this out with `adopt_names`.
+        runtime.context.has_predecessor = (
+            True  # The command line finds this out with `adopt_names`.
+        )
         await command(runtime)
 
     def _kill_command(self, process: Process, request: str) -> None:

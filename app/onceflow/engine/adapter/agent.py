@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Awaitable, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextvars import ContextVar
 from functools import cached_property
 from types import CoroutineType
@@ -97,7 +97,7 @@ def open_tables(app: AppT) -> None:
     """Open the app's tables in memory, unless a worker runs in this process."""
     runtime = runtime_of(app)
     if not runtime.inbox.is_running:
-        for table in runtime.tables():
+        for table in runtime.state_registry.tables():
             table.tested = table.tested or table.open_part(0, EmptyStore())
 
 
@@ -225,9 +225,9 @@ class Agent(faust.Agent):
             kept = {"timestamp": kept["timestamp"]}
         for sink in self._sinks:
             if isinstance(sink, (faust.Agent, faust.Channel)):
-                await cast("Any", sink).send(value=value, **kept)
+                await sink.send(value=value, **kept)
             else:
-                await maybe_async(cast("Any", sink)(value))
+                await maybe_async(cast("Callable[[Any], Any]", sink)(value))
 
     def _add_rows(self, value: Any) -> bool:
         """Give a yielded value to the exactly-once sinks; return False if its record ends here."""
@@ -334,7 +334,7 @@ class Agent(faust.Agent):
             await self._report(aref, error, aborts)
         else:
             # Perhaps it never read, because it is switched off: then it regroups nothing.
-            runtime.regrouping.discard(self.name)
+            runtime.context.regrouping.discard(self.name)
             if type(current_event_ref.get(None)) is not AgentRef and not self.should_stop:
                 self.add_future(self._read_on([aref]))
 
@@ -345,7 +345,7 @@ class Agent(faust.Agent):
         except ConfigError as error:
             runtime = runtime_of(self.app)
             if runtime.inbox.is_running:
-                runtime.fail(error)
+                runtime.context.fail(error)
             raise
 
     async def on_stop(self) -> None:
@@ -366,7 +366,7 @@ class Agent(faust.Agent):
             if self._on_error is not None:
                 await self._on_error(self, error)
         except Exception as fault:  # noqa: BLE001 - loop root: else the epoch would never drain
-            runtime.fail(fault)
+            runtime.context.fail(fault)
 
     def test_context(self, *args: Any, **options: Any) -> Any:
         """Return Faust's unit test wrapper for this agent, with the app's tables in memory.
@@ -454,8 +454,8 @@ class Agent(faust.Agent):
             for aref in actors:
                 # An actor that has just failed cannot remove its subscription itself.
                 self._forget(aref)
-                channel = cast("Any", aref).stream.get_root_stream().channel
-                cast("Conductor", self.app.topics).leave(channel)
+                channel = cast("Stream", aref.stream).get_root_stream().channel
+                cast("Conductor", self.app.topics).leave(cast("Topic", channel))
 
     async def on_isolated_partitions_assigned(self, assigned: set[TP]) -> None:
         """Start an actor for each new partition."""
@@ -551,7 +551,7 @@ class Agent(faust.Agent):
         with runtime.sender.outside(delivery):
             await self._request(promise, key, value, partition, timestamp, headers)
         try:
-            await cast("Any", self.app).maybe_start_client()
+            await self.app.maybe_start_client()
             if current_record() is None:
                 return await promise
             with runtime.gate.answering(self._get_strtopic(self.channel)):

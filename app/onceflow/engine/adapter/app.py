@@ -36,7 +36,7 @@ _SCHEMES = ("kafka", "aiokafka", "confluent")
 
 def write_rows(table: Table, sinks: Any) -> None:
     """Send the rows that a table's callback yields to one sink, or to several."""
-    callback, app, name = table.callback_function, cast("Any", table.app), f"{table.name}-rows"
+    callback, app, name = table.callback_function, table.app, f"{table.name}-rows"
     if callback is None or inspect.iscoroutinefunction(callback):
         raise ConfigError(
             f"Table {table.name} has sink=, but its callback {table.callback} does not yield any "
@@ -51,7 +51,7 @@ def write_rows(table: Table, sinks: Any) -> None:
         internal=True,
         config=REPARTITION_CONFIG,
     )
-    runtime_of(app).repartition_topics.update(rows.topics)
+    runtime_of(app).context.repartition_topics.update(rows.topics)
     has_window = not isinstance(table, Timers)
 
     async def send(key: Any, value: Any) -> None:
@@ -363,7 +363,8 @@ class App(faust.App):
         """
         made = cast("Topic", super().topic(*topics, **options))
         if time is not None or time_unit is not None or time_zone != "UTC":
-            note_time(context_of(self), made, TimeSource.given(time, time_unit, time_zone))
+            times = runtime_of(self).topic_registry.times
+            note_time(times, made, TimeSource.given(time, time_unit, time_zone))
         if idle_after is not None:
             note_patience(context_of(self), made.topics, idle_after)
         return made
@@ -540,7 +541,9 @@ class App(faust.App):
         external calls that must not be repeated.
         """
         runtime = runtime_of(self)
-        return is_elsewhere() or runtime.succession.is_silent or runtime.call_guard.is_replay
+        return (
+            is_elsewhere() or runtime.context.succession.is_silent or runtime.call_guard.is_replay
+        )
 
     def windowed_aggregate(self, name: str, windows: Any, **options: Any) -> WindowedAggregate:
         """Declare a columnar windowed aggregation for agents that process batches.

@@ -74,7 +74,7 @@ class Consumer(FaustConsumer):
         app.flow_control.resume()
         if app.client_only or app.producer_only:
             return
-        if self.runtime.is_guest:
+        if self.runtime.context.is_guest:
             cast("Any", app)._crashed = Crashed(app)  # noqa: SLF001 - its creation has no hook
         with _leaving_by_its_code(self.runtime):
             await self.runtime.start_worker()
@@ -139,25 +139,25 @@ class Consumer(FaustConsumer):
         return was_rebalancing
 
     async def replace_actors(self) -> None:
-        for agent in list(cast("Any", self.app).agents.values()):
+        for agent in list(self.app.agents.values()):
             await agent.replace_actors()
 
     def assignment(self) -> set[TP]:
         return {TP(p.topic, p.number) for p in self.runtime.membership.assigned}
 
     def topic_partitions(self, topic: str) -> int | None:
-        return self.runtime.partition_counts.get(topic)
+        return self.runtime.context.partition_counts.get(topic)
 
     async def wait_empty(self) -> None:
         """Commit and release all partitions when the app stops."""
         if self.runtime.inbox.is_running:
             self.runtime.name_lines()  # the apps of a process stop one after another, in one task
-            if not (self.runtime.is_stopping or self.runtime.health.is_fatal):
+            if not (self.runtime.context.is_stopping or self.runtime.context.health.is_fatal):
                 with _leaving_by_its_code(self.runtime):
                     await self.runtime.topic_watch.look_last()
             self.runtime.stopping()
             # The next owner repeats records that are not finished within the bound of one record.
-            bound_s = self.runtime.settings.record_bound_s
+            bound_s = self.runtime.context.settings.record_bound_s
             if self.runtime.clients.admin.silent_s > SILENT_AT_STOP_S:
                 bound_s = min(bound_s, STOP_IN_OUTAGE_S)
             await self.runtime.epochs.stop(bound_s)
@@ -193,7 +193,7 @@ class Consumer(FaustConsumer):
         while not self.should_stop and self.runtime.inbox.is_running:
             await asyncio.sleep(1.0)
             # The commit handler sends no heartbeat during a takeover.
-            self.runtime.health.beat(Heartbeat.LOOP)
+            self.runtime.context.health.beat(Heartbeat.LOOP)
             self.runtime.failures.watch()
             self.runtime.watch()
 
@@ -257,7 +257,7 @@ class Consumer(FaustConsumer):
 
     async def position(self, tp: TP) -> int | None:
         """Return the committed offset of a claimed partition."""
-        return self.runtime.inbox.machine.committed_offsets.get(cast("Any", tp))
+        return self.runtime.inbox.machine.committed_offsets.get(cast("Partition", tp))
 
     def highwater(self, tp: TP) -> int:
         """Return the end offset from the client's last statistics, or 0."""
@@ -266,18 +266,22 @@ class Consumer(FaustConsumer):
 
     async def highwaters(self, *partitions: TP) -> Mapping[TP, int]:
         """Return current end offsets from the brokers."""
-        marks = await self.runtime.clients.admin.watermarks(cast("Any", partitions))
+        marks = await self.runtime.clients.admin.watermarks(
+            cast("tuple[Partition, ...]", partitions)
+        )
         return {TP(p.topic, p.number): mark.high for p, mark in marks.items()}
 
     async def earliest_offsets(self, *partitions: TP) -> Mapping[TP, int]:
-        marks = await self.runtime.clients.admin.watermarks(cast("Any", partitions))
+        marks = await self.runtime.clients.admin.watermarks(
+            cast("tuple[Partition, ...]", partitions)
+        )
         return {TP(p.topic, p.number): mark.low for p, mark in marks.items()}
 
     def key_partition(self, topic: str, key: bytes | None, partition: int | None = None) -> int:
         """Return ``partition`` if it is given, else that of the key."""
         if partition is not None:
             return partition
-        return cast("Any", self.app.producer).key_partition(topic, key).partition
+        return self.app.producer.key_partition(topic, cast("bytes", key)).partition
 
     async def create_topic(self, *args: Any, **options: Any) -> None:
         await self.app.producer.create_topic(*args, **options)
@@ -292,7 +296,7 @@ def _leaving_by_its_code(runtime: Runtime) -> Generator[None]:
     try:
         yield
     except OnceflowError as error:
-        runtime.fail(error)
+        runtime.context.fail(error)
         raise
 
 
@@ -307,7 +311,7 @@ class TableManager(FaustTableManager):
             self._tables_finalized.set()
             sources = runtime.graph.sources_of_tables()
             await runtime.declarations.check_table_topics(
-                runtime.sources(),
+                runtime.state_registry.sources(),
                 sources,
                 {each.name for each in self.values() if isinstance(each, GlobalReads)},
                 {each.name for each in self.values() if isinstance(each, JoinTable)},
@@ -316,9 +320,9 @@ class TableManager(FaustTableManager):
                 await runtime.declare_topics()
             for table in self.values():
                 await table.maybe_start()
-            for aggregate in runtime.aggregates:
+            for aggregate in runtime.state_registry.aggregates:
                 await aggregate.changelog_topic.maybe_declare()
-            for join in runtime.table_joins:
+            for join in runtime.state_registry.table_joins:
                 await join.declare(sources)
         if runtime.inbox.is_running:
             await runtime.replicas.start(
@@ -357,8 +361,8 @@ class TableManager(FaustTableManager):
         waiter = asyncio.ensure_future(runtime.epochs.ready.wait())
         stopping = asyncio.ensure_future(self.wait_for_stopped(waiter))
         await stopping
-        if runtime.ended is not None:
-            raise cast("BaseException", cast("Any", self.app).crash_reason)
+        if runtime.context.ended is not None:
+            raise cast("BaseException", self.app.crash_reason)
         return self.should_stop
 
 
@@ -374,7 +378,7 @@ class Conductor(FaustConductor):
 
         Faust's own task loses changes made during a rebalance.
         """
-        app = cast("Any", self.app)
+        app = self.app
         if not (app.client_only or app.producer_only):
             await app.agents.wait_until_agents_started()
             await app.tables.wait_until_tables_registered()
@@ -390,7 +394,7 @@ class Conductor(FaustConductor):
 
     def add(self, topic: TopicT) -> None:
         """Register a subscription. Reply topics are read without the consumer group."""
-        if cast("Any", topic).value_type is ReqRepResponse:
+        if topic.value_type is ReqRepResponse:
             replies_of(self.app).follow(cast("Topic", topic))
             return
         is_late = topic not in self._topics
@@ -424,5 +428,5 @@ class Conductor(FaustConductor):
 
     def cursors(self, partition: Partition) -> list[Cursor]:
         """Return the cursors of all subscriptions of ``partition``."""
-        channels = self._tp_index.get(cast("Any", partition), ())
+        channels = self._tp_index.get(cast("TP", partition), ())
         return [c.cursor for c in cast("list[Topic]", list(channels)) if c.is_iterator]

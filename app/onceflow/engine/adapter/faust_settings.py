@@ -10,7 +10,7 @@ import difflib
 import ssl
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import faust
 from aiokafka.abc import AbstractTokenProvider  # pyright: ignore[reportMissingTypeStubs]
@@ -159,7 +159,7 @@ def is_explicit(app: AppT, name: str, conf: Any = None) -> bool:
 
     While the app is being configured, ``conf`` has to be its settings object.
     """
-    faust_app = cast("Any", app)
+    faust_app = app
     settings = faust_app.conf if conf is None else conf
     param = settings.SETTINGS[name]
     for given in (_arguments(faust_app), _source(faust_app)):
@@ -198,7 +198,7 @@ def _source(app: Any) -> Mapping[str, Any]:
 
 def translated(app: AppT) -> dict[str, object]:
     """Return the app's explicit Faust settings as arguments of `Settings.load`."""
-    conf = cast("Any", app).conf
+    conf = app.conf
     arguments: dict[str, object] = dict(credentials(conf))
     for name, becomes in HONOURED.items():
         if is_explicit(app, name):
@@ -234,7 +234,7 @@ def named_by_the_app(app: AppT, message: str) -> str:
 def without_effect(app: AppT) -> dict[str, str]:
     """Return the settings and features of the app that have no effect, each with the reason."""
     found = {name: why for name, why in WITHOUT_EFFECT.items() if is_explicit(app, name)}
-    sensors = {app.monitor, *cast("Any", app).sensors}
+    sensors = {app.monitor, *app.sensors}
     for name in sorted({type(each).__name__ for each in sensors if type(each) is not Monitor}):
         found[name] = (
             "this sensor receives events only for rebalances, web requests and agents that read "

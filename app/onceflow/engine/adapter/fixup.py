@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 from functools import partial
 from importlib.metadata import version
-from typing import Any, cast
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from faust.app import base as faust_app
@@ -35,7 +35,7 @@ class Fixup(FaustFixup):
 
     def __init__(self, app: AppT) -> None:
         super().__init__(app)
-        signal = cast("Any", app).on_configured
+        signal = app.on_configured
         tell_handlers = signal.send
 
         def send(conf: Any, *args: Any, **options: Any) -> None:
@@ -141,9 +141,9 @@ def install(app: AppT, conf: Any) -> None:
         )
     conf.Agent, conf.Stream, conf.Topic = Agent, Stream, Topic
     # Faust has no settings for these two classes.
-    cast("Any", app).sensors = GuardedSensors(app)
+    app.sensors = GuardedSensors(app)
     if type(app).channel is faust_app.App.channel:
-        cast("Any", app).channel = partial(Channel, app)
+        app.channel = partial(Channel, app)
     if not is_explicit(app, "Event", conf):
         conf.Event = CarriedEvent
     conf.Table, conf.GlobalTable = Table, GlobalTable

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from faust.exceptions import ValueDecodeError
 from faust.serializers.codecs import Codec
 from faust.types import AppT
+from faust.types.agents import AgentFun
 from mode.utils.times import want_seconds
 
 from onceflow.columns.batch import RecordBatch
@@ -79,13 +80,13 @@ def topic_as_read(app: AppT, name: str) -> Topic:
 
     Agents have their descriptions before they run, streams without an agent only while they run.
     """
-    agents = [cast("Any", each).channel for each in app.agents.values()]
+    agents = [each.channel for each in app.agents.values()]
     topics = [each for each in (*agents, *app.topics) if isinstance(each, Topic)]
     found = next((each for each in topics if name in each.topics), None)
     if isinstance(found, Inputs):
         return found.given[name]
     found = found or context_of(app).described.get(name)
-    return cast("Topic", app.topic(name)) if found is None else found
+    return cast("Topic", app.topic(name) if found is None else found)
 
 
 def _as_it_is(encoded: Any) -> Any:
@@ -227,7 +228,7 @@ class Joining(Inputs):
         return {**super()._clone_args(), "waiting": self.waiting, "pairs": self.pairs}
 
     def __aiter__(self) -> Any:
-        app, own = cast("Any", self.app), frozenset(map(str, self.pairs.topics))
+        app, own = self.app, frozenset(map(str, self.pairs.topics))
         readers = [each.name for each in app.agents.values() if own & {*topic_names(each.channel)}]
         readers += [each.name for each in app.tables.values() if own & each.followed]
         if len(readers) > 1:
@@ -269,7 +270,7 @@ def joined(app: AppT, left: Any, right: Any, arguments: JoinArguments) -> Pairs:
         )
     interval, kind = _interval(name, arguments), _kind(name, arguments.how)
     pairs = _pairs(app, name, topics, arguments.partitions)
-    options = {"partitions": arguments.partitions, "beacon": cast("Any", app.tables).beacon}
+    options = {"partitions": arguments.partitions, "beacon": app.tables.beacon}
     alone, timers = None, partial(_timers, app, f"{name}-alone", pairs, interval, options)
     if kind is not JoinKind.INNER:
         alone = timers(Timers)
@@ -292,7 +293,7 @@ def joined(app: AppT, left: Any, right: Any, arguments: JoinArguments) -> Pairs:
         app, given=given, waiting=waiting, pairs=pairs, topics=[*given], root=pairs
     )
     left_nodes, right_nodes = (tuple([f"topic:{name}" for name in each.topics]) for each in topics)
-    runtime_of(app).joins.append(
+    runtime_of(app).context.joins.append(
         DeclaredJoin(
             name,
             left_nodes,
@@ -359,7 +360,7 @@ def _pairs(app: AppT, name: str, topics: tuple[Topic, Topic], partitions: int | 
         config=REPARTITION_CONFIG,
     )
     runtime = runtime_of(app)
-    runtime.repartition_topics.update(pairs.topics)
+    runtime.context.repartition_topics.update(pairs.topics)
     runtime.graph.add_origins(map(str, pairs.topics), map(str, [*left.topics, *right.topics]))
     return pairs
 
@@ -377,7 +378,9 @@ def _timers(
     async def come_alone(_: str, content: bytes) -> None:
         record = cast("RecordEvent", current_record())
         key, value = unpack_pair(content)
-        runtime_of(app).metrics.update(catalogue.JOINED_ALONE, 1, name.removesuffix("-alone"))
+        runtime_of(app).context.metrics.update(
+            catalogue.JOINED_ALONE, 1, name.removesuffix("-alone")
+        )
         await pairs.send(
             key=key, value=value, partition=record.batch.number, timestamp=record.timestamp
         )
@@ -408,12 +411,12 @@ def _read(waiting: JoinTable, pairs: Topic, inputs: Inputs) -> None:
             number = cast("RecordEvent", current_record()).batch.number
             await _send(pairs, number, met)
             sent += len(met.keys)
-            if sent >= runtime.settings.commit_records and runtime.inbox.is_open:
+            if sent >= runtime.context.settings.commit_records and runtime.inbox.is_open:
                 # A few records of a busy key may make more pairs than an epoch should have.
                 sent = 0
                 runtime.inbox.post(ev.CommitDue(ev.CommitReason.RECORDS))
 
-    app.agent(inputs, name=f"{waiting.name}-join")(cast("Any", join))
+    app.agent(inputs, name=f"{waiting.name}-join")(cast("AgentFun", join))
 
 
 async def _send(pairs: Topic, number: int, met: Met) -> None:

@@ -156,7 +156,7 @@ class Regrouping:
         target = self.target
         if not isinstance(target, Topic) or not target.is_stock:
             return None
-        is_own = str(target) in runtime_of(target.app).repartition_topics
+        is_own = str(target) in runtime_of(target.app).context.repartition_topics
         return _NewKeys(target) if is_own else None
 
     async def forward(self, event: Any, value: Any) -> None:
@@ -277,7 +277,7 @@ def _field_of(value: Any, name: str) -> Any:
 def repartition_topic(source: Any, name: str, partitions: int | None, prefix: str) -> Any:
     """Return the topic through which the records of a stream go to their new keys."""
     app = source.app
-    if runtime_of(app).has_twin:  # which must not read its records
+    if runtime_of(app).context.has_twin:  # which must not read its records
         prefix = f"{app.conf.id}-{prefix}" if prefix else app.conf.id
     return _derived_topic(source, name, partitions, prefix)
 
@@ -298,7 +298,7 @@ def _derived_topic(source: Any, name: str, partitions: int | None, prefix: str) 
     )
     if not partitions:  # the topic may keep any partition count that it has
         plan_partitions(app, derived.topics)
-    runtime_of(app).repartition_topics.update(derived.topics)
+    runtime_of(app).context.repartition_topics.update(derived.topics)
     return derived
 
 
@@ -313,19 +313,19 @@ def regrouped(app: Any, source: Any, key: Any, name: str, partitions: int | None
     key_function(key)
     agent, runtime, grouping = f"{topic}-{name}", runtime_of(app), (key, partitions)
     is_there = agent in app.agents
-    if is_there and runtime.groupings.get(agent) != grouping:
+    if is_there and runtime.graph.groupings.get(agent) != grouping:
         raise ConfigError(
             f"The topic {topic} is already grouped by {name}, with a different key= or "
             "partitions=. No records were processed. Pass the same arguments in both places (for "
             "example, one key function that both modules import), or use a different name=."
         )
-    prefix, other_prefix = group_by_prefixes(runtime)
+    prefix, other_prefix = group_by_prefixes(runtime.context)
     target = _derived_topic(topic, name, partitions, prefix)
     if not topic.has_prefix:
-        runtime.other_names[str(target)] = other_prefix + str(target).removeprefix(prefix)
+        runtime.context.other_names[str(target)] = other_prefix + str(target).removeprefix(prefix)
     if is_there:  # by another module
         return target
-    runtime.groupings[agent] = grouping
+    runtime.graph.groupings[agent] = grouping
     check_passed_on(topic, target)
     runtime.graph.add_origins(target.topics, topic.topics)
 

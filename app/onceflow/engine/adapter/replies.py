@@ -15,6 +15,7 @@ from faust.agents.replies import ReplyPromise
 from faust.models import maybe_model
 from faust.types import AppT, ChannelT
 
+from onceflow.engine.clients.components import components_of
 from onceflow.engine.execution.gate import Cursor, Gate
 from onceflow.engine.execution.stream_reader import Batch
 from onceflow.errors import DataAtRisk, OnceflowError, OutsideRecord
@@ -184,7 +185,7 @@ class Replies:
             return
         self.consumer.fail_all(error)
         if self.runtime.inbox.is_running:
-            self.runtime.fail(error)
+            self.runtime.context.fail(error)
 
     async def stop(self) -> None:
         if self._reading is not None:
@@ -199,7 +200,7 @@ class Replies:
 
 def replies_of(app: AppT) -> Replies:
     """Return the `Replies` of an app whose broker is ``onceflow://``."""
-    return cast("Any", app).transport.replies
+    return components_of(app)[Replies]
 
 
 def _keep_no_account(batch: Batch) -> None:

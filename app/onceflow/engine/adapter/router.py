@@ -8,6 +8,7 @@ workers. The other methods know this one.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from http import HTTPStatus
 from itertools import islice
 from typing import Any, cast
@@ -18,6 +19,7 @@ from faust.types.web import Request, Response, Web
 from faust.web.exceptions import ServiceUnavailable, WebError
 from yarl import URL
 
+from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.runtime.runtime import runtime_of
 from onceflow.engine.stores.table_codec import PlainCodec
 from onceflow.engine.tables.row_layouts import shape_of
@@ -67,7 +69,7 @@ class Router(FaustRouter):
         Raises:
             NotRouted: another worker reads it.
         """
-        name, consumer = topic.get_topic_name(), cast("Any", self.app.consumer)
+        name, consumer = topic.get_topic_name(), self.app.consumer
         count = consumer.topic_partitions(name)
         number = partition_for(_key_bytes(topic, key), count) if count else None
         if (name, number) in consumer.assignment():
@@ -116,7 +118,8 @@ class Router(FaustRouter):
     def _is_fed_as_json(self, table: Any, key: Any, text: bytes) -> bool:
         """Return whether the topics that feed a table have a string key with its quotes."""
         runtime = runtime_of(self.app)
-        topics = [runtime.described.get(name) for name in runtime.graph.feeds(table)]
+        described = cast("Mapping[str, Topic]", runtime.context.described)
+        topics = [described.get(name) for name in runtime.graph.feeds(table)]
         if record_key(text) is text or not topics:
             return False
         return all(
@@ -135,7 +138,7 @@ class Router(FaustRouter):
             NotRouted: the application does not read the topic.
             ServiceUnavailable: the partition changes hands.
         """
-        count = runtime_of(self.app).partition_counts.get(topic.get_topic_name())
+        count = runtime_of(self.app).context.partition_counts.get(topic.get_topic_name())
         await topic.settle_keys()
         try:
             self.external_topic_key_store(topic, key)
@@ -155,7 +158,7 @@ class Router(FaustRouter):
         except Unanswered:
             raise ServiceUnavailable from None
         worker = URL(place.web_url)
-        async with cast("Any", self.app).http_client.request(
+        async with self.app.http_client.request(
             method=request.method,
             headers={**request.headers, _ROUTED: "1"},
             url=request.url.with_host(str(worker.host)).with_port(worker.port),

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, cast
 from faust.sensors import Monitor, Sensor, SensorDelegate
 from faust.types import TP, AppT, SensorT
 
-from onceflow.engine.clients.context import context_of
 from onceflow.engine.execution.sensor_errors import SensorGuard
 from onceflow.engine.execution.tracing import RecordSpan, Traces, is_tracing
+from onceflow.engine.runtime.runtime import runtime_of
 
 if TYPE_CHECKING:
     from faust.types import StreamT
@@ -93,7 +93,7 @@ class Sensed:
         sensors = cast("GuardedSensors", app.sensors)
         found = [each for each in dict.fromkeys([app.monitor, *sensors]) if hears_records(each)]
         plain = [sensors.guarded(each) for each in found if not is_tracing(each)]
-        return cls(plain, context_of(app).traces, stream) if found else None
+        return cls(plain, runtime_of(app).tracing.traces, stream) if found else None
 
     def begins(self, events: Sequence[RecordEvent]) -> None:
         """Report to them that an agent gets records, together."""

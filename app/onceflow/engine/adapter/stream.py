@@ -184,7 +184,7 @@ class Stream(faust.Stream):
             if agent is not None and not self.reader.agent:
                 self.reader.agent = agent.name
             self.channel.cursor.owner = self.reader.agent
-            runtime_of(self.app).regrouping.discard(self.reader.agent)
+            runtime_of(self.app).context.regrouping.discard(self.reader.agent)
             self.channel.cursor.readers.append(self.reader)
             if not self.reader.is_restarted:
                 self.app.topics.add(self.channel)
@@ -308,7 +308,7 @@ class Stream(faust.Stream):
         """
         if isinstance(self.channel, Topic):
             # Not current_event: several tasks may read this stream.
-            known = cast("Any", current_event_ref.get)
+            known = cast("Callable[[], Callable[[], Any]]", current_event_ref.get)
             async for _ in self:
                 yield known()()
         else:

@@ -117,7 +117,7 @@ class Topic(Subscription):
         if not all(isinstance(name, str) for name in cast("list[Any]", self.topics)):
             message = f"topic names must be strings; got {self.topics!r}"
             raise TypeError(message)
-        note_naming(context_of(app), self.topics, self.schema)
+        note_naming(runtime_of(app).topic_registry.naming, self.topics, self.schema)
         self._has_named_keys = naming_codec(self.schema.key_serializer) is not None
         kind, serializer = self.schema.key_type, self.schema.key_serializer
         self._is_unsettled = is_typed_text(app.serializers, kind, serializer)
@@ -371,7 +371,7 @@ class Topic(Subscription):
             if current_record() is None:
                 raise
             runtime = runtime_of(self.app)
-            runtime.trouble.note(error)
+            runtime.context.trouble.note(error)
             await asyncio.sleep(RETRY_S)
             # If the agent goes on in spite of the error, its epoch must not be committed.
             inbox = runtime.inbox

@@ -18,7 +18,6 @@ from onceflow.engine.adapter.faust_settings import named_by_the_app, replication
 from onceflow.engine.adapter.replies import Replies, ReplyConsumer
 from onceflow.engine.adapter.topic import TopicArguments, topic_config
 from onceflow.engine.commit.membership import FaustHooks
-from onceflow.engine.execution.tracing import Traces
 from onceflow.engine.runtime.runtime import Runtime
 from onceflow.errors import ConfigError, TopologyError
 from onceflow.kafka.partitioner import partition_for
@@ -53,9 +52,8 @@ class Producer(FaustProducer):
         if not (self.app.client_only or self.app.producer_only):
             self.runtime.name_lines()
         signal = cast("Any", self.app).on_produce_message
-        self.runtime.traces = Traces.of(self.app, self.runtime.gate)
-        if self.runtime.traces is not None:
-            signal.connect(self.runtime.traces.propagate)
+        if (traces := self.runtime.tracing.start()) is not None:
+            signal.connect(traces.propagate)
         if any(True for _ in signal.iter_receivers(self.app)):
             self.runtime.sender.announce = signal.send
 
@@ -95,7 +93,7 @@ class Producer(FaustProducer):
 
     def send_soon(self, fut: FutureMessage) -> None:
         """Send from code that cannot await."""
-        name = cast("Any", fut.message.channel).get_topic_name()
+        name = fut.message.channel.get_topic_name()
         self.runtime.sender.send_message(name, fut)
 
     async def flush(self) -> None:
@@ -167,6 +165,8 @@ class Transport(FaustTransport):
             app, _servers(url), load_settings(app, url), partial(replication_factor, app)
         )
         self.replies = Replies(self.runtime)
+        self.components = self.runtime.components
+        self.components.register(self.replies)
         cast("Any", app)._reply_consumer = ReplyConsumer(app, beacon=app.beacon)  # noqa: SLF001 - Faust names no class
 
     def create_consumer(self, callback: Any, **options: Any) -> Any:
@@ -203,7 +203,7 @@ def load_settings(app: AppT, url: list[URL]) -> Settings:
     arguments = translated(app)
     for part in url:
         arguments.update(url_arguments(str(part)))
-    arguments.update(cast("Any", app).__dict__.get("onceflow_arguments", {}))
+    arguments.update(app.__dict__.get("onceflow_arguments", {}))
     try:
         return Settings.load(arguments, os.environ, settings_file(os.environ, Path.cwd()))
     except ConfigError as error:

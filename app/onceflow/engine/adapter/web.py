@@ -7,7 +7,6 @@ logged, as for the status page, if the app has views of its own.
 from __future__ import annotations
 
 from errno import EADDRINUSE
-from typing import Any, cast
 
 from faust.types import AppT
 from faust.web.drivers import aiohttp
@@ -27,7 +26,7 @@ class Web(aiohttp.Web):
 
     async def start_server(self) -> None:
         """Start to listen; end the worker with exit code 2 if that fails."""
-        conf = cast("Any", self.app.conf)
+        conf = self.app.conf
         wanted = conf.web_port
         is_meant = is_explicit(self.app, "web_port") or conf.web_transport.scheme != "tcp"
         last = wanted if is_meant else wanted + HTTP_PORTS_TRIED_MAX
@@ -38,7 +37,7 @@ class Web(aiohttp.Web):
                 break
             except OSError as error:
                 if error.errno != EADDRINUSE or conf.web_port >= last:
-                    runtime_of(self.app).fail(_refused(error))
+                    runtime_of(self.app).context.fail(_refused(error))
                     return
                 use_port(self.app, conf.web_port + 1)
         # Most apps have no views, and nobody looks for their port.
@@ -53,7 +52,7 @@ class Web(aiohttp.Web):
 
 def use_port(app: AppT, port: int) -> None:
     """Set the port of the web server, and change the worker's URL unless the app has set it."""
-    conf = cast("Any", app.conf)
+    conf = app.conf
     changed: dict[str, object] = {"web_port": port}
     if not is_explicit(app, "canonical_url"):
         changed["canonical_url"] = f"http://{conf.web_host}:{port}"

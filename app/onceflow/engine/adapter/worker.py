@@ -15,7 +15,7 @@ from contextlib import closing, redirect_stderr, redirect_stdout, suppress
 from dataclasses import replace
 from itertools import dropwhile, takewhile
 from pathlib import Path
-from typing import Any, NoReturn, cast
+from typing import Any, NoReturn
 
 import faust
 from faust.types import AppT
@@ -92,7 +92,7 @@ class Worker(faust.Worker):
         if logging_config is None and not app.conf.logging_config:
             stream = open(logfile, "a", encoding="utf-8") if isinstance(logfile, str) else logfile  # noqa: PTH123, SIM115 - lives as long as the process
             level = logging.getLevelName(level_number(loglevel or "INFO"))
-            log_format = runtime_of(app).settings.log_format
+            log_format = runtime_of(app).context.settings.log_format
             logging_config = logs.logging_config(level=level, log_format=log_format, stream=stream)
         super().__init__(
             app,
@@ -121,7 +121,7 @@ class Worker(faust.Worker):
         try:
             await super().start()
         except OnceflowError as error:
-            runtime_of(self.app).fail(error)
+            runtime_of(self.app).context.fail(error)
             raise
 
     # Faust would write "-INT- -INT- -INT-"; the runtime logs that the worker stops.
@@ -241,11 +241,11 @@ def _refused(path: str, why: str) -> ConfigError:
 
 def begin_anew(app: AppT) -> None:
     """Give this process what it must not share with others that were forked after one import."""
-    conf = cast("Any", app.conf)
+    conf = app.conf
     if conf.broker[0].scheme == SCHEME:
         runtime = runtime_of(app)
-        runtime.incarnation = new_incarnation(env.token_bytes)
-        runtime.settings = load_settings(app, conf.broker)
+        runtime.context.incarnation = new_incarnation(env.token_bytes)
+        runtime.context.settings = load_settings(app, conf.broker)
     if not is_explicit(app, "reply_to"):
         change_quietly(conf, "reply_to", f"{conf.reply_to_prefix}{random_uuid()}")
 
@@ -316,7 +316,7 @@ def settle_names(app: Any, broker: str | None = None, command: Sequence[str] = (
     if app.conf.broker[0].scheme != SCHEME:
         return
     runtime = runtime_of(app)
-    if runtime.other_names and may_lack_flag(runtime):
+    if runtime.context.other_names and may_lack_flag(runtime.context):
         if broker is not None:
             runtime.clients.config = replace(runtime.clients.config, bootstrap_servers=broker)
         adopt_names(runtime, command)
@@ -324,15 +324,15 @@ def settle_names(app: Any, broker: str | None = None, command: Sequence[str] = (
 
 def needs_group(app: AppT) -> bool:
     """Return whether an app has two-phase sinks, but no coordinator."""
-    agents = cast("Any", app).agents.values()
+    agents = app.agents.values()
     has_sinks = any(isinstance(agent, Agent) and agent.participants for agent in agents)
-    return has_sinks and runtime_of(app).settings.coordinator is None
+    return has_sinks and runtime_of(app).context.settings.coordinator is None
 
 
 def use_group(app: AppT, address: str) -> None:
     """Use the coordinator hosted at ``address`` on this machine, without TLS and token."""
     runtime = runtime_of(app)
-    runtime.settings = runtime.settings.model_copy(
+    runtime.context.settings = runtime.context.settings.model_copy(
         update={
             "coordinator": address,
             "coordinator_cluster": DEFAULT_CLUSTER,

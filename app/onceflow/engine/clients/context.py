@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import signal
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from mode import Worker
 
 from onceflow.decisions.commit.takeover import ResetPolicy
 from onceflow.decisions.event_time.watermarks import Patience
 from onceflow.decisions.rescale import Growth, Stage
+from onceflow.engine.clients.components import components_of
+from onceflow.engine.clients.faust_internals import runs_event_loop
 from onceflow.engine.clients.upgrade_role import Succession
 from onceflow.environment import env
 from onceflow.errors import (
@@ -37,7 +39,7 @@ from onceflow.schemas.schema_cache import Schemas
 from onceflow.settings import Settings
 
 if TYPE_CHECKING:
-    from faust.types import AppT
+    from faust.types import AppT, TopicT
 
     from onceflow.decisions.commit.crash_points import CrashPoint
 
@@ -135,6 +137,14 @@ class DeclaredJoin:
     parts: tuple[str, ...]
 
 
+class _Named(Protocol):
+    @property
+    def name(self) -> str: ...
+
+
+_NamedT = TypeVar("_NamedT", bound=_Named)
+
+
 class Context:
     """Settings, metrics and state that the parts of one app share in this process.
 
@@ -143,13 +153,10 @@ class Context:
         incarnation: random; part of the worker's transactional ids and markers.
         former_incarnations: those that this process has replaced.
         partition_counts: of the subscribed topics, pinned when they are subscribed.
-        aggregates: columnar state besides the tables.
-        table_joins: joins of tables, which send what an epoch has changed.
         joins: all joins, to be shown.
         repartition_topics: topics between parts of the app; records are deleted once they are
             processed.
         patience: per topic of which the app says it, how long its silence says nothing of its time.
-        groupings: per agent of `App.group_by` its key and partition count, as they were given.
         other_names: per topic of `App.group_by` its name in the other form; see
             `repartition_names`.
         has_predecessor: whether a command has found out in Kafka that it replaces another version.
@@ -159,24 +166,28 @@ class Context:
         placed: topics whose records were seen to be where their keys belong, or not.
         described: per topic its first description in the application.
         unpublished: per topic the private fields that sends are known to have left out.
-        naming: the topics whose keys or values name schemas, with their codecs.
-        times: per topic what takes the event times out of its records (`TopicTime`); topics whose
-            records have Kafka's timestamps are left out.
         has_event_time: whether a table has windows that close for good.
         succession: its role beside another version of it.
         growth: how the application's partitions grew last; None if they never did.
         is_bounded: whether the worker ends once all is read; then no new records wait for it.
         ended: the error of all that is asked of an application which has ended, while its process
             goes on; None before.
-        traces: the spans of OpenTelemetry, if the application has Faust's sensor for them.
         http_url: under which other workers reach the HTTP server of this one; "" without one.
-        waits_for_kafka: returns whether Kafka may be the reason why a record takes long.
-        look_up: performs the look-up of a table.
         leave: ends the worker's process because of an error, with its exit code; in the process of
             another program, it ends the application.
     """
 
-    def __init__(self, app: AppT, settings: Settings, incarnation: Incarnation) -> None:
+    def __init__(
+        self,
+        app: AppT,
+        settings: Settings,
+        incarnation: Incarnation,
+        *,
+        changelog_topics: Callable[[], Iterable[str]],
+        schema_topics: Collection[str],
+        leave: Callable[[BaseException, int], None],
+    ) -> None:
+        """Create the context; ``schema_topics`` is a live view of those that need the registry."""
         self.app = app
         self.settings = settings
         self.incarnation = incarnation
@@ -186,32 +197,26 @@ class Context:
         self.health = Health()
         self.board = WorkerBoard(self.health)
         self.partition_counts: dict[str, int] = {}
-        self.aggregates: list[Any] = []
-        self.table_joins: list[Any] = []
         self.joins: list[DeclaredJoin] = []
         self.repartition_topics: set[str] = set()
         self.patience: dict[str, Patience] = {}
-        self.groupings: dict[str, Any] = {}
         self.other_names: dict[str, str] = {}
         self.has_predecessor = False
         self.regrouping: set[str] = set()
         self.joined_topics: set[str] = set()
         self.placed: set[str] = set()
-        self.described: dict[str, Any] = {}
+        self.described: dict[str, TopicT] = {}
         self.unpublished: dict[str, set[str]] = {}
-        self.naming: dict[str, Any] = {}
-        self.times: dict[str, Any] = {}
         self.has_event_time = False
         self.succession = Succession(self.repartition_topics)
         self.growth: Growth | None = None
         self.is_bounded = False
         self.is_stopping = False
         self.ended: ApplicationEnded | None = None
-        self.leave: Callable[[BaseException, int], None]
+        self.leave = leave
         self.http_url = ""
-        self.traces: Any = None
-        self.look_up: Callable[[Any, Any], Awaitable[Any]]
-        self.waits_for_kafka: Callable[[], bool] = lambda: False
+        self._changelog_topics = changelog_topics
+        self._schema_topics = schema_topics
         self._crash_passings = 0
         self._late = Counter[str]()
 
@@ -228,10 +233,10 @@ class Context:
     @cached_property
     def is_guest(self) -> bool:
         """Whether another program runs this process, such as a web server, and no worker."""
-        root = cast("Any", self.app).beacon.root
+        root = self.app.beacon.root
         if root is None or not isinstance(root.data, Worker):
             return True
-        return cast("Any", root.data)._starting_fut is None  # noqa: SLF001 - set while it runs the loop
+        return not runs_event_loop(root.data)
 
     @property
     def is_settling(self) -> bool:
@@ -258,8 +263,9 @@ class Context:
     def _registry(self) -> Registry:
         settings = self.settings
         if settings.schema_registry is None:
+            topics = ", ".join(sorted(self._schema_topics))
             raise ConfigError(
-                f"Records of {', '.join(sorted(self.naming))} use Schema Registry schemas, but no "
+                f"Records of {topics} use Schema Registry schemas, but no "
                 "registry is configured. No records were processed. Set "
                 'schema_registry="http://registry:8081" on the App. See '
                 "app/docs/schema-registry.md."
@@ -273,19 +279,7 @@ class Context:
         counts = self.partition_counts.items()
         return frozenset(Partition(topic, number) for topic, n in counts for number in range(n))
 
-    def tables(self) -> list[Any]:
-        return list(cast("Any", self.app).tables.values())
-
-    @property
-    def followed(self) -> frozenset[str]:
-        """The topics whose changes tables follow."""
-        return frozenset[str]().union(*(each.followed for each in self.tables()))
-
-    def sources(self) -> list[Any]:
-        """Return everything that is sealed with an epoch: tables, then aggregates."""
-        return [*self.tables(), *self.aggregates]
-
-    def unfrozen(self, sources: list[Any]) -> list[Any]:
+    def unfrozen(self, sources: list[_NamedT]) -> list[_NamedT]:
         """Leave out the tables, aggregates and joins that a standby version does not compute."""
         frozen = self.succession.frozen
         return [each for each in sources if each.name not in frozen] if frozen else sources
@@ -303,7 +297,7 @@ class Context:
     @property
     def own_topics(self) -> frozenset[str]:
         """The topics that only this application writes to and reads."""
-        changelogs = [str(source.changelog_topic_name) for source in self.sources()]
+        changelogs = self._changelog_topics()
         others = self.dead_letter_topic, positions_topic(self.app.conf.id)
         return frozenset({*self.repartition_topics, *self.succession.own, *changelogs, *others})
 
@@ -361,4 +355,4 @@ class Context:
 
 def context_of(app: AppT) -> Context:
     """Return the context of an app whose broker is ``onceflow://``."""
-    return cast("Any", app).transport.runtime
+    return components_of(app)[Context]

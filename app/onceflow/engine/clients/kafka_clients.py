@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from onceflow.decisions.commit.marker import CommittedOffset, parse
 from onceflow.engine.clients.client_factories import AdminAccess
@@ -96,7 +96,7 @@ class Clients(AdminAccess):
     """
 
     def __init__(self, context: Context, bootstrap_servers: str) -> None:
-        app = cast("Any", context.app)
+        app = context.app
         config = ClientConfig(
             bootstrap_servers,
             cast("dict[str, str]", dict(context.settings.kafka)),
@@ -108,10 +108,10 @@ class Clients(AdminAccess):
         self.features = Features(self)
         self.recall: Callable[
             [frozenset[Partition]], Awaitable[Mapping[Partition, CommittedOffset]]
-        ] = cast("Any", None)
-        self.witness: Callable[[], Awaitable[Witness]] = cast("Any", None)
-        self.transaction_thread: CallThread = cast("Any", None)
-        self.transaction: TransactionalProducer = cast("Any", None)
+        ]
+        self.witness: Callable[[], Awaitable[Witness]]
+        self.transaction_thread: CallThread
+        self.transaction = cast("TransactionalProducer", None)  # until `start` has created it
         self._context = context
         self.batch_bytes = int(self.config.options.get("batch.size", BATCH_BYTES))
         self._transactions: list[TransactionalProducer] = []

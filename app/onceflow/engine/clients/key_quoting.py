@@ -17,9 +17,10 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import closing
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit.marker import KeptPosition
+from onceflow.engine.clients.components import components_of
 from onceflow.engine.clients.offset_backup import KeysNote, keys_note, last_worker
 from onceflow.environment import env
 from onceflow.errors import ConfigError, TopologyError
@@ -210,4 +211,4 @@ class KeyForms:
 
 def key_forms_of(app: AppT) -> KeyForms:
     """Return the form of the typed keys of an app whose broker is ``onceflow://``."""
-    return cast("Any", app).transport.runtime.key_forms
+    return components_of(app)[KeyForms]

@@ -19,8 +19,6 @@ from onceflow.decisions.commit.offset_tracking import EpochKind
 from onceflow.decisions.commit.pacing import CommitPace, Written
 from onceflow.decisions.commit.state_machine import UNDECIDED, CommitEpochs, EpochState
 from onceflow.engine.clients.context import Context
-from onceflow.engine.clients.offset_backup import record_of
-from onceflow.engine.clients.upgrade_role import Report, report_note
 from onceflow.engine.commit.membership import departing
 from onceflow.engine.event_time.window_closing import wall_timers
 from onceflow.engine.execution.gate import restamp
@@ -50,8 +48,10 @@ if TYPE_CHECKING:
     from onceflow.engine.commit.takeover import TakeoverDriver
     from onceflow.engine.commit.transaction_jobs import TransactionJobs
     from onceflow.engine.commit.unassigned_sends import UnassignedSends
+    from onceflow.engine.commit.upgrade_listener import StandbyEpochs
     from onceflow.engine.delivery.two_phase import TwoPhase
     from onceflow.engine.failures.failure_handler import Failures
+    from onceflow.engine.tables.state_registry import StateRegistry
 
 log = EventLogger(__name__)
 
@@ -76,7 +76,9 @@ class EpochDriver:
     """
 
     context: Context
+    state_registry: StateRegistry
     work: OpenEpoch
+    upgrade_listener: StandbyEpochs
     transactions: TransactionJobs
     two_phase: TwoPhase
     unassigned: UnassignedSends
@@ -97,9 +99,6 @@ class EpochDriver:
         self._wait: asyncio.Task[None] | None = None
         """Waits to open the gate, for readers to finish, or for callbacks of a seal."""
         self._closed_at_s = 0.0
-        self._is_reporting = False
-        self._report: Report | None = None
-        """How far this worker is, as the epoch notes it for another version."""
         self._lost_at_s = -math.inf
         """When the last attempt was lost for a given up record."""
         settings = self.context.settings
@@ -175,7 +174,7 @@ class EpochDriver:
             case fx.BeginTransaction():
                 # The next epoch begins, on the other producer.
                 await self.transactions.begin(effect)
-                await self.work.standby.begin_epoch()
+                await self.upgrade_listener.begin_epoch()
             case fx.OpenGate():
                 self._open_gate(effect)
 
@@ -311,9 +310,8 @@ class EpochDriver:
             or self.inflow.records
             or self.sender.has_effects
             or self.context.is_bounded
-            or self.context.succession.is_changing
-            or not self.work.standby.is_idle(self.machine.committed_offsets)
-            or any(each.parts for each in wall_timers(self.context))
+            or not self.upgrade_listener.is_idle(self.machine.committed_offsets)
+            or any(each.parts for each in wall_timers(self.context, self.state_registry))
             or self.work.has_due_work()
             or any(task.has_marked_due for task in self.work.tasks.open.values())
         )
@@ -383,18 +381,20 @@ class EpochDriver:
         for partition, position in self.gate.committable().items():
             offsets[partition] = max(offsets[partition], position)  # pyright: ignore[reportArgumentType]
         positions = self.transactions.positions
-        self.work.standby.drained(offsets)
-        succession = self.context.succession
-        self._report, is_beside = None, bool(succession.role.other)
-        is_reporting = succession.is_report_due(is_done=is_beside and self.work.is_done())
-        has_effects = self.work.has_effects() or positions.is_renewal_due() or is_reporting
+        self.upgrade_listener.drained(offsets)
+        has_effects = (
+            self.work.has_effects()
+            or positions.is_renewal_due()
+            or self.upgrade_listener.requires_commit
+        )
         if not has_effects:
             # The open transaction may become a claim or a release. A send without a record that
             # joined it would never resolve, nor be repeated.
             self.sender.close()
             self.context.metrics.transaction_empty()
         number, is_look_due = self.machine.commit_epoch, positions.is_look_due()
-        self._is_reporting = is_reporting or (is_look_due and self.context.has_event_time)
+        if is_look_due:
+            self.upgrade_listener.request_report()
         self.inbox.post(ev.Drained(number, offsets, has_effects, is_look_due))
 
     async def _begin_seal(self, effect: fx.Seal) -> None:
@@ -434,10 +434,7 @@ class EpochDriver:
         self.sender.close()
         self.context.crash(CrashPoint.AFTER_PRODUCE)
         self.transactions.phases["seal"] = env.monotonic() - started_s
-        if self._is_reporting:
-            self._report = self.work.report()
-            name = self.context.settings.worker_id or self.context.incarnation
-            self.transactions.positions.report = record_of(*report_note(name, self._report))
+        self.upgrade_listener.after_seal()
         clocks = self.work.tasks.clocks.markers()
         self.inbox.post(ev.Sealed(effect.commit_epoch, self.two_phase.rows, clocks))
 
@@ -448,9 +445,6 @@ class EpochDriver:
         self.context.crash(CrashPoint.AFTER_APPLY)
         phases["apply"] = env.monotonic() - started_s
         self.inbox.commits += 1
-        if self._report is not None:
-            self.context.succession.reported = self._report.number, self._report.is_done
-            self._report = None
         if self._closed_at_s:
             now_s = env.monotonic()
             open_s = self._closed_at_s - self.opened_s
@@ -478,10 +472,9 @@ class EpochDriver:
             self._closed_at_s = 0.0
         self.opened_s = env.monotonic()
         self.gate.open()
-        if self.context.succession.gives_back:
-            self.context.succession.gives_back = False
+        if self.upgrade_listener.take_rewind_request():
             self.inbox.post(ev.RecordFailed(self.machine.stamp))
-        elif resumed := self.work.standby.sync_fetching(self.machine.committed_offsets):
+        elif resumed := self.upgrade_listener.sync_fetching(self.machine.committed_offsets):
             self.inflow.begin(self.work.position(resumed, self.holding.partitions))
         self.inflow.release_all(HeldBy.SUSPECTS, HeldBy.READERS, HeldBy.OTHER_VERSION)
         self.ready.set()
@@ -500,7 +493,6 @@ class EpochDriver:
         if not self.inflow.isolation.is_lost:  # else the others have no work in it
             self.pace.lost(env.monotonic())
         await self._call_off()
-        self._report = None
         await self.work.drop_attempt(effect.stamp, self.transactions.aborted())
 
     def read_unread(self, partitions: Iterable[Partition]) -> None:

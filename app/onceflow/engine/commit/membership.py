@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.decisions.commit import events as ev
 from onceflow.decisions.commit.copartition import check_assignment, missing
@@ -287,7 +287,7 @@ class Membership:
 
     def _common_counts(self) -> dict[str, int]:
         """Partition counts of the topics that every worker reads from its start on."""
-        agents = cast("Any", self.context.app).agents.values()
+        agents = self.context.app.agents.values()
         named = {name for agent in agents for name in topic_names(agent.channel)}
         counts = self.context.partition_counts
         return {topic: count for topic, count in counts.items() if topic in named}

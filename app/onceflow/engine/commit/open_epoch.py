@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from onceflow.decisions.upgrade.cutover import Stage
 from onceflow.engine.clients.context import Context
-from onceflow.engine.clients.upgrade_role import Report
 from onceflow.engine.event_time.callbacks import Callbacks
 from onceflow.engine.event_time.window_closing import close_due, is_wall_due, wall_timers
 from onceflow.engine.output.sender import Sender
 from onceflow.engine.stores.epoch_seal import Sealed, seal
-from onceflow.engine.stores.expiry import Clock
 from onceflow.engine.stores.table_partition import keep_cells
 from onceflow.ids import Offset, Partition, Stamp
 from onceflow.observe import catalogue
@@ -27,6 +24,9 @@ if TYPE_CHECKING:
     from onceflow.engine.event_time.punctuation import Punctuator
     from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
     from onceflow.engine.intake.record_intake import Intake
+    from onceflow.engine.stores.stored_table import StoredTable
+    from onceflow.engine.tables.aggregate import WindowedAggregate
+    from onceflow.engine.tables.state_registry import StateRegistry
     from onceflow.engine.tasks.task_manager import Tasks
 
 
@@ -40,6 +40,7 @@ class OpenEpoch:
     """
 
     context: Context
+    state_registry: StateRegistry
     clients: Clients
     sender: Sender
     inflow: Intake
@@ -70,41 +71,33 @@ class OpenEpoch:
             self.sender.has_effects
             or self.participants.rows.exist()
             or self.tasks.clocks.is_due
-            or is_wall_due(wall_timers(self.context), self.tasks.clocks.wall_ms())
+            or is_wall_due(
+                wall_timers(self.context, self.state_registry), self.tasks.clocks.wall_ms()
+            )
             or any(s.is_dirty() for s in self._sources())
             or self.standby.has_effects()
         )
 
-    def _sources(self) -> list[Any]:
-        """Return the tables and aggregates whose changes count; see `Succession.frozen`."""
-        return self.context.unfrozen(self.context.sources())
+    def _sources(self) -> list[StoredTable | WindowedAggregate]:
+        """Return the tables and aggregates whose changes count; see `Context.unfrozen`."""
+        return self.context.unfrozen(self.state_registry.sources())
 
     def has_due_work(self) -> bool:
         """Return whether the last epoch left work that is due already: windows, timers or joins."""
         context = self.context
-        if context.succession.is_silent and self.standby.copies.has_backlog():
+        if self.standby.has_backlog():
             return True
         return not context.stands_still and (
-            any(task.has_due_left for task in self.tasks.open.values()) or bool(self._continuing())
+            any(task.has_due_left for task in self.tasks.open.values())
+            or bool(self.state_registry.names_with_backlog(self.standby.frozen))
         )
-
-    def _continuing(self) -> list[str]:
-        """Return the tables and joins that the next epoch changes without any record or clock."""
-        unfrozen = self.context.unfrozen
-        expiring = [
-            table.name
-            for table in unfrozen(self.context.tables())
-            if table.kind.clock is Clock.PARTITION
-            and any(part.expiry.backlog for part in table.parts.values())
-        ]
-        return expiring + [
-            each.name for each in unfrozen(self.context.table_joins) if each.is_busy()
-        ]
 
     def held_bytes(self) -> int:
         """Return about what the epoch's records, sends, rows, writes and calls' results take."""
         changed_bytes = sum(
-            part.changed_bytes for table in self.context.tables() for part in table.parts.values()
+            part.changed_bytes
+            for table in self.state_registry.tables()
+            for part in table.parts.values()
         )
         rows_bytes = self.participants.rows.size_bytes
         given_bytes = self.inflow.calls.given_bytes
@@ -115,64 +108,36 @@ class OpenEpoch:
         """Return whether the seal may call the app, for windows or timers."""
         return any(
             table.kind.clock is not None and table.closes_windows()
-            for table in self.context.tables()
+            for table in self.state_registry.tables()
         )
-
-    def unfinished(self) -> list[str]:
-        """Return what this worker still has to do before a cutover can take its next step."""
-        succession, stage = self.context.succession, self.context.succession.role.stage
-        if not succession.is_sure:
-            return ["reading its role after a rebalance"]
-        if stage not in {Stage.FINISHES, Stage.READY}:
-            return []
-        cursors = self.gate.cursors
-        busy = {c.owner for c in cursors if c.in_progress or c.batch or c.batches or c.collected}
-        found = [f"records of agent {name}" for name in sorted(busy)]
-        found += [f"changes of table {name}" for name in self._continuing()]
-        if any(task.has_due_left for task in self.tasks.clocks.pending()):
-            found.append("windows or timers that are due")
-        if stage is Stage.FINISHES and (self._has_output() or not succession.is_delivered):
-            found.append("the delivery of output to topics and sinks")
-        if self.standby.copies.is_clearing():
-            found.append("the start of copying the carried tables")
-        return found
-
-    def _has_output(self) -> bool:
-        return self.sender.has_effects or self.participants.rows.exist()
-
-    def is_done(self) -> bool:
-        """Return whether nothing is `unfinished`."""
-        return not self.unfinished()
-
-    def report(self) -> Report:
-        """Return how far this worker is with the open epoch, for another version."""
-        succession, closed = self.context.succession, self.tasks.clocks.closed()
-        between = sorted(self.context.repartition_topics | succession.between)
-        succession.waiting_for = self.unfinished()
-        number, is_done = succession.role.number, not succession.waiting_for
-        return Report(self.context.incarnation, number, is_done, tuple(between), closed)
 
     async def close_due(self) -> bool:
         """Close windows, and let timers fire; return whether the epoch can be committed.
 
         If not, it has to be repeated without callbacks that failed.
         """
-        callbacks = Callbacks(self.context, self.gate, self.tasks.open, self.punctuator.given_up)
+        callbacks = Callbacks(
+            self.context,
+            self.state_registry,
+            self.sender,
+            self.tasks.open,
+            self.punctuator.given_up,
+        )
         await close_due(callbacks, self.tasks.clocks)
         return not callbacks.has_failed()
 
     async def seal(self) -> Collection[str]:
         """Produce results per commit and changelogs; return the changelogs."""
         update, unfrozen = self.context.metrics.update, self.context.unfrozen
-        for source in unfrozen([*self.context.table_joins, *self.context.aggregates]):
+        for source in unfrozen([*self.state_registry.table_joins, *self.state_registry.aggregates]):
             produced = await source.emit(self.clients.transaction, self.tasks.clocks)
             for topic, records in produced.items():
                 self.sender.produced[topic] = self.sender.produced.get(topic, 0) + records
-        for aggregate in self.context.aggregates:
+        for aggregate in self.state_registry.aggregates:
             update(catalogue.WINDOWS_CLOSED, aggregate.windows_closed, aggregate.name)
         copied = await self.standby.seal(self.clients.transaction)
         self.sealed = await seal([*self._sources(), *copied], self.clients.transaction)
-        by_name = {source.name: source for source in self.context.sources()}
+        by_name = {source.name: source for source in self.state_registry.sources()}
         for (name, number), change in self.sealed.changes.items():
             written = (store_key for store_key, row in change.rows if row is not None)
             self.tasks.look_at_keys(by_name[name], number, written)
@@ -186,16 +151,10 @@ class OpenEpoch:
             self.tasks.apply(sealed, held)
             for topic, records in sealed.records.items():
                 self.context.metrics.update(catalogue.RECORDS_PRODUCED, records, topic)
-        succession = self.context.succession
-        if succession.role.stage is Stage.FINISHES and self._has_output():
-            succession.is_delivered = False
-            succession.outputs_while_draining += 1
-        for source in self.context.sources():
-            if source.name in succession.frozen:
-                source.drop()  # what agents wrote in shadow mode
-        parts = [part for table in self.context.tables() for part in table.parts.values()]
+        self.standby.before_settle()
+        parts = [part for table in self.state_registry.tables() for part in table.parts.values()]
         rows = sum(len(part.dirty) for part in parts)
-        for source in (*self._sources(), *self.context.table_joins):
+        for source in (*self._sources(), *self.state_registry.table_joins):
             source.settle()
         keep_cells(parts, int(self.context.settings.state_memory_bytes) // 2)
         return rows
@@ -212,7 +171,7 @@ class OpenEpoch:
         self.gate.close(())
         self.gate.stamp, self.gate.rejected, self.gate.is_punctuating = stamp, None, False
         self.sealed = None
-        for source in self.context.sources():
+        for source in self.state_registry.sources():
             source.drop()
         for part in self.parts:
             part.aborted(ended)

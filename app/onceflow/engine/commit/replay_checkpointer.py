@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import Clients
     from onceflow.engine.clients.offset_backup import Positions
     from onceflow.engine.clients.topic_creation import Declarations
+    from onceflow.engine.tables.state_registry import StateRegistry
     from onceflow.engine.tasks.task_manager import Tasks
 
 log = EventLogger(__name__)
@@ -114,6 +115,7 @@ class Moments(EndsWithEpoch):
     def __init__(
         self,
         context: Context,
+        state_registry: StateRegistry,
         clients: Clients,
         declarations: Declarations,
         positions: Positions,
@@ -121,6 +123,7 @@ class Moments(EndsWithEpoch):
     ) -> None:
         self.topic = moments_topic(context.app.conf.id)
         self._context = context
+        self._state_registry = state_registry
         self._clients = clients
         self._declarations = declarations
         self._positions = positions
@@ -164,7 +167,7 @@ class Moments(EndsWithEpoch):
         admin, plan = self._clients.admin, moments_plan(keep_ms)
         self._declarations.plans[self.topic] = plan
         await self._declarations.require([self.topic])
-        changelogs = {str(each.changelog_topic_name) for each in self._context.sources()}
+        changelogs = {str(each.changelog_topic_name) for each in self._state_registry.sources()}
         configs = await admin.topic_configs([self.topic, *changelogs])
         retention_ms = int(configs.pop(self.topic).get("retention.ms", "-1"))
         lags_ms = compaction_lags_ms(configs)
@@ -256,7 +259,7 @@ class Moments(EndsWithEpoch):
                 task.store.changelog_position(source.name) or 0
             )
             for task in tasks
-            for source in self._context.sources()
+            for source in self._state_registry.sources()
             if task.store is not None and source.partition_count == task.id.partition_count
         }
         topics = {n: (at.topic_id, at.partition_count) for n, at in self._positions.topics.items()}

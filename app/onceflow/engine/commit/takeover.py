@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.offset_backup import Positions
     from onceflow.engine.commit.membership import Membership
     from onceflow.engine.delivery.branch_resolution import BranchSteps
+    from onceflow.engine.intake.topic_registry import TopicRegistry
+    from onceflow.engine.tables.state_registry import StateRegistry
     from onceflow.engine.tasks.task_manager import Tasks
     from onceflow.kafka.admin import TopicDescription
 
@@ -44,6 +46,8 @@ class TakeoverDriver:
     """One takeover of newly assigned partitions; a rebalance may cancel it at any point."""
 
     context: Context
+    state_registry: StateRegistry
+    topic_registry: TopicRegistry
     clients: Clients
     membership: Membership
     tasks: Tasks
@@ -66,7 +70,7 @@ class TakeoverDriver:
             own=self.context.incarnation,
             reset_policy=self.context.reset_policy,
             participants=self.steps.participants.configured,
-            followed=self.context.followed,
+            followed=self.state_registry.followed,
             dead=self.tasks.lives.dead(),
             former=self.context.former_incarnations,
             skipped=succession.plan.passed_over if is_standby else frozenset(),
@@ -157,7 +161,7 @@ class TakeoverDriver:
                     self.context.fail(error)
                     return
                 await self._read_earlier(starts, kept)
-                look_back(self.context, starts)
+                look_back(self.state_registry.table_joins, self.context.partition_counts, starts)
                 self.tasks.lives.begin(self.context.incarnation)
                 self.context.crash(CrashPoint.BEFORE_CLAIM)
                 self.membership.failures.policy.claimed(starts)
@@ -189,10 +193,10 @@ class TakeoverDriver:
         present = {
             name: topic
             for name, topic in positions.topics.items()
-            if context.sources() or name in begun
+            if self.state_registry.sources() or name in begun
         }
         grown = {} if growth is None else growth.settled
-        changelogs = changelogs_of(context)
+        changelogs = changelogs_of(self.state_registry)
         return changed(context.app.conf.id, positions.known_topics, present, changelogs, grown)
 
     async def _set_back(
@@ -201,7 +205,12 @@ class TakeoverDriver:
         """Return the error if another tool has set offsets back, below what the tables have."""
         for partition, at in sorted(kept.items()):
             start = starts[partition]
-            if start.is_new and at.metadata and start.offset < at.offset and self.context.sources():
+            if (
+                start.is_new
+                and at.metadata
+                and start.offset < at.offset
+                and self.state_registry.sources()
+            ):
                 now = await self._read(frozenset({partition}), Stability.LATEST)
                 if now[partition].marker is not None:
                     continue  # Another worker has claimed it since; Kafka will reject our claim.
@@ -220,7 +229,7 @@ class TakeoverDriver:
         self, starts: Mapping[Partition, ev.Start], kept: Mapping[Partition, KeptPosition]
     ) -> None:
         """Let tables catch up on records from before they followed a topic; warn of too many."""
-        followed = sorted([each for each in starts if each.topic in self.context.followed])
+        followed = sorted([each for each in starts if each.topic in self.state_registry.followed])
         read = partial(self.clients.admin.watermarks, followed)
         marks = await self.clients.answered(read) if followed else {}
         passed = {each: starts[each] for each in followed if starts[each].offset != marks[each].low}
@@ -233,7 +242,7 @@ class TakeoverDriver:
             if not tables:
                 continue
             records = (start.offset - since) * len(tables)
-            if records <= room and topic not in self.context.naming:
+            if records <= room and topic not in self.topic_registry.naming:
                 room -= records
                 missed[partition] = Lack(tables, since, start.offset)
                 continue
@@ -258,7 +267,7 @@ class TakeoverDriver:
         partitions = frozenset(
             partition
             for partition, start in starts.items()
-            if partition.topic in self.context.followed
+            if partition.topic in self.state_registry.followed
             or start.is_new
             or (self.context.has_event_time and start.clock is not None)
         )
@@ -300,7 +309,7 @@ class TakeoverDriver:
         are read before the offsets, because a worker claims its partitions before it writes there.
         """
         context, clients = self.context, self.clients
-        topics = {name: self.positions.topics[name] for name in changelogs_of(context)}
+        topics = {name: self.positions.topics[name] for name in changelogs_of(self.state_registry)}
         ends = await clients.admin.end_offsets(_partitions(topics))
         written = sorted({partition.topic for partition, end in ends.items() if end})
         if not written:

@@ -15,7 +15,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING
 
 from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit import events as ev
@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from onceflow.engine.commit.membership import Membership
     from onceflow.engine.commit.replay_checkpointer import Moments
     from onceflow.engine.failures.txn_error_attribution import Refusals
+    from onceflow.engine.tables.state_registry import StateRegistry
 
 log = EventLogger(__name__)
 
@@ -80,6 +81,7 @@ class TransactionJobs:
     """Begins, commits and aborts the transactions of epochs."""
 
     context: Context
+    state_registry: StateRegistry
     clients: Clients
     inbox: Inbox
     membership: Membership
@@ -219,7 +221,7 @@ class TransactionJobs:
         if (moment := self.moments.take(is_last=is_release)) is not None:
             due.append((self.moments.topic, moment, None, 0))
         if is_claim:
-            due += [note for join in self.context.table_joins for note in join.overdue]
+            due += [note for join in self.state_registry.table_joins for note in join.overdue]
         for record in due:
             try:
                 transaction.produce(*record)
@@ -229,10 +231,10 @@ class TransactionJobs:
 
     def _place(self) -> WorkerPlace:
         """Return where this worker is reached."""
-        context, conf = self.context, cast("Any", self.context.app.conf)
+        context, conf = self.context, self.context.app.conf
         web_url = str(conf.canonical_url) if conf.web_enabled else ""
         name = context.settings.worker_id or context.incarnation
-        tables = (*sorted(changelogs_of(context)),)
+        tables = (*sorted(changelogs_of(self.state_registry)),)
         return WorkerPlace(name, context.incarnation, context.http_url, web_url, tables)
 
     def decide(self, calls: CommitCalls) -> ev.EpochEvent:

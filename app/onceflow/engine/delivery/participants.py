@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from faust.types import AppT, TopicT
 
@@ -180,7 +180,7 @@ def sinks_by_name(
     """
     found: dict[str, S] = {}
     topics: dict[str, set[str]] = {}
-    for agent in cast("Any", app).agents.values():
+    for agent in app.agents.values():
         for sink in sinks_of(agent):
             if not isinstance(agent.channel, TopicT):
                 raise ConfigError(
@@ -194,7 +194,7 @@ def sinks_by_name(
                     "No records were processed. Share one sink object between the agents, or give "
                     "one of the sinks a different name=."
                 )
-            channel = cast("Any", agent.channel)
+            channel = agent.channel
             topics.setdefault(sink.name, set()).update(channel.topics)
     return found, topics
 

@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from onceflow.engine.execution.epoch_inbox import Inbox
     from onceflow.engine.execution.input_partition import Inputs
     from onceflow.engine.failures.failure_handler import Failures
+    from onceflow.engine.tables.state_registry import StateRegistry
 
 log = EventLogger(__name__)
 
@@ -154,6 +155,7 @@ class TwoPhase:
     """
 
     context: Context
+    state_registry: StateRegistry
     inbox: Inbox
     participants: Participants
     ledger: Ledger
@@ -353,7 +355,7 @@ class TwoPhase:
             return
         takes_none = {*map(id, rows)} <= {id(each) for each, _ in refused}
         is_sure = (takes_none and self._refused[name] >= EQUAL_FAILURES) or not any(
-            source.is_dirty() for source in self.context.sources()
+            source.is_dirty() for source in self.state_registry.sources()
         )
         tasks = set[int]()
         for each, why in refused if is_sure else refused[:EQUAL_FAILURES]:

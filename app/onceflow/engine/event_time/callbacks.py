@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from onceflow.engine.clients.context import Context
 from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
 from onceflow.engine.execution.event import RecordEvent, RecordRef, current_event_ref
-from onceflow.engine.execution.gate import Gate
 from onceflow.engine.execution.stream_reader import Batch
 from onceflow.engine.execution.user_errors import reraise_interruption
 from onceflow.engine.stores.stored_table import StoredTable
@@ -35,6 +34,8 @@ from onceflow.safe_text import text_of
 from onceflow.settings import OnError
 
 if TYPE_CHECKING:
+    from onceflow.engine.event_time.state_view import StateView
+    from onceflow.engine.output.sender import Sender
     from onceflow.engine.stores.task import OpenTasks
 
 
@@ -141,12 +142,15 @@ class Callbacks:
     def __init__(
         self,
         context: Context,
-        gate: Gate,
+        state: StateView,
+        sender: Sender,
         tasks: OpenTasks,
         given_up: GivenUp,
     ) -> None:
         self.context = context
-        self.gate = gate
+        self.state = state
+        self.sender = sender
+        self.gate = gate = sender.gate
         self.tasks = tasks
         self.given_up = given_up
         self.stamp = gate.stamp
@@ -156,7 +160,7 @@ class Callbacks:
         is_awaited = not is_bounded and any(each.batch or each.batches for each in gate.cursors)
         self._enough_s = begun_s + bound_s * (CLOSING_SHARE if is_awaited else 1)
         self.called = 0
-        closing = [each for each in context.tables() if each.closes_windows()]
+        closing = [each for each in state.tables() if each.closes_windows()]
         self._changed = sum(len(part.dirty) for each in closing for part in each.parts.values())
         self._sources: dict[TablePartition, tuple[Partition, Any]] = {}
 

@@ -21,13 +21,11 @@ from onceflow.decisions.event_time.grace_period import (
 )
 from onceflow.decisions.event_time.versioned_values import History
 from onceflow.decisions.joins.stream_join import JoinInterval
-from onceflow.engine.clients.context import context_of
 from onceflow.engine.event_time.windowed_table import CLOSING, WindowSet, WindowWrapper
 from onceflow.engine.execution.effect_admission import LATE_RECORD, admit_effect
 from onceflow.engine.execution.engine_loop import WrongThread, from_any_thread
 from onceflow.engine.execution.event import RecordEvent, current_record, passed_on
 from onceflow.engine.execution.stream_reader import Batch
-from onceflow.engine.output.sender import sender_of
 from onceflow.engine.stores.expiry import StoredGrace
 from onceflow.engine.stores.stored_table import StoredTable, given_ms
 from onceflow.engine.stores.table_partition import ABSENT, TablePartition
@@ -189,11 +187,11 @@ def set_aside(table: StoredTable, part: Any, event: RecordEvent, missed: list[Wi
         return
     admit_effect(table.gate, event, LATE_RECORD, table.name)
     part.set_aside.add(where)
-    context_of(table.app).count_late(table.name, 1)
+    table.context.count_late(table.name, 1)
     if table.late is not None:
         kept = passed_on(event)
         headers = [*(kept["headers"] or ()), *late_headers(table.name, missed)]
-        sender_of(table.app).send(
+        table.sender.send(
             table.late,
             kept["key"],
             event.batch.run.values[event.index],

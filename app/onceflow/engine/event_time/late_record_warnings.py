@@ -15,6 +15,7 @@ from onceflow.observe.logs import EventLogger
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.watermarks import Feeds, TaskClock
     from onceflow.engine.clients.context import Context
+    from onceflow.engine.event_time.state_view import StateView
 
 log = EventLogger(__name__)
 
@@ -22,14 +23,15 @@ log = EventLogger(__name__)
 class LateWarnings:
     """Warns once per table."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, state: StateView) -> None:
         self._context = context
+        self._state = state
         self._warned: set[str] = set()
 
     def judged(self, clocks: Iterable[TaskClock], feeds: Callable[[Any], Feeds]) -> None:
         """Look at an epoch's late records."""
         late = self._context.take_late()
-        for source in self._context.sources() if late else ():
+        for source in self._state.sources() if late else ():
             if source.name not in late or source.name in self._warned:
                 continue
             topics = feeds(source)

@@ -43,10 +43,12 @@ from onceflow.observe import catalogue
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import Context
+    from onceflow.engine.event_time.state_view import StateView
     from onceflow.engine.event_time.task_watermarks import TaskClocks
     from onceflow.engine.execution.gate import Cursor, Gate
     from onceflow.engine.execution.stream_reader import Batch
     from onceflow.engine.failures.failure_handler import Failures
+    from onceflow.engine.output.sender import Sender
     from onceflow.engine.stores.table_partition import TablePartition
     from onceflow.engine.stores.task import Task
     from onceflow.engine.topology.dataflow_graph import Graph
@@ -128,7 +130,9 @@ class Punctuator:
     """
 
     context: Context
+    state: StateView
     gate: Gate
+    sender: Sender
     failures: Failures
     graph: Graph
     clocks: TaskClocks
@@ -161,7 +165,7 @@ class Punctuator:
         """The tables whose callbacks can observe, or be observed by, the records around them."""
         return [
             table
-            for table in self.context.tables()
+            for table in self.state.tables()
             if _has_callback(table) and (_is_timers(table) or self.graph.used_by_callback(table))
         ]
 
@@ -292,7 +296,9 @@ class Punctuator:
         due.part.closes(due_ms)
         context.metrics.update(catalogue.WINDOWS_CLOSED, 1, due.table.name)
         if self._callbacks is None:
-            self._callbacks = Callbacks(context, self.gate, self.clocks.tasks, self.given_up)
+            self._callbacks = Callbacks(
+                context, self.state, self.sender, self.clocks.tasks, self.given_up
+            )
         await self._callbacks.call(due.table, due.part, arguments, arguments.moment_ms)
 
     def _ends_epoch(self) -> bool:
@@ -388,7 +394,7 @@ class Punctuator:
         agents = self.context.app.agents
         return frozenset(
             each.name
-            for each in self.context.tables()
+            for each in self.state.tables()
             if _has_callback(each) and not _is_timers(each)
             if may_be_shared(self.graph, each, agents)
         )

@@ -33,6 +33,7 @@ from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
 from onceflow.observe import catalogue
 
 if TYPE_CHECKING:
+    from onceflow.engine.event_time.state_view import StateView
     from onceflow.engine.event_time.upstream_watermarks import Following
     from onceflow.engine.execution.input_partition import Input
     from onceflow.engine.execution.read_progress import ReadProgress
@@ -80,6 +81,7 @@ class TaskClocks(EndsWithEpoch):
     def __init__(
         self,
         context: Context,
+        state: StateView,
         graph: Graph,
         following: Following,
         progress: ReadProgress,
@@ -94,9 +96,10 @@ class TaskClocks(EndsWithEpoch):
         self.passed_on_ms = _PASSED_ON_MS
         self.recorded: Callable[[TaskId, Feeds], int | None] | None = None
         self._context = context
+        self._state = state
         self._graph = graph
         self._following = following
-        self._late = LateWarnings(context)
+        self._late = LateWarnings(context, state)
         self._is_pending = self._is_due = False
         self._has_moved = False
         """Whether a clock has moved since the last commit that others of the application go by."""
@@ -122,8 +125,8 @@ class TaskClocks(EndsWithEpoch):
 
     def parts(self, task: Task) -> list[tuple[Clocked, ByClock]]:
         """Return what follows the clock of a task: tables by their ``turn``, then aggregates."""
-        tables = sorted(self._context.tables(), key=attrgetter("turn"))
-        sources: list[Clocked] = [*tables, *self._context.aggregates]
+        tables = sorted(self._state.tables(), key=attrgetter("turn"))
+        sources: list[Clocked] = [*tables, *self._state.aggregates]
         return [
             (table, table.parts[task.id.number])
             for table in sources

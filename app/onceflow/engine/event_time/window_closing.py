@@ -32,7 +32,6 @@ from onceflow.decisions.event_time.firing_order import Agenda
 from onceflow.decisions.upgrade.cutover import Stage
 from onceflow.engine.event_time.callbacks import CallbackArguments, Callbacks
 from onceflow.engine.event_time.due_rows import MORE, Due
-from onceflow.engine.output.sender import sender_of
 from onceflow.engine.stores.expiry import Clock
 from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.environment import env
@@ -41,6 +40,7 @@ from onceflow.observe import catalogue
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import Context
+    from onceflow.engine.event_time.state_view import StateView
     from onceflow.engine.event_time.task_watermarks import TaskClocks
     from onceflow.engine.stores.task import Task
 
@@ -53,7 +53,8 @@ async def close_due(callbacks: Callbacks, clocks: TaskClocks) -> None:
         StaleAttempt: the epoch was aborted while a callback ran.
     """
     expired = await _close_expired(callbacks)
-    by_wall = _InOrder(list(_by_wall(wall_timers(callbacks.context), clocks.wall_ms())))
+    timers = wall_timers(callbacks.context, callbacks.state)
+    by_wall = _InOrder(list(_by_wall(timers, clocks.wall_ms())))
     if by_wall.exists():
         await _close(by_wall, callbacks, callbacks.called)
     if clocks.closing is None:
@@ -78,11 +79,11 @@ async def _close_tasks(callbacks: Callbacks, clocks: TaskClocks) -> None:
             clocks.tasks[task.id] = clocks.tasks.pop(task.id)  # comes last in the next epoch
 
 
-def wall_timers(context: Context) -> list[StoredTable]:
+def wall_timers(context: Context, state: StateView) -> list[StoredTable]:
     """Return the wall-clock timers that may fire. Only the active version of an upgrade has any."""
     if context.succession.role.stage is not Stage.SPEAKS:
         return []
-    return [each for each in context.tables() if each.kind.clock is Clock.WALL]
+    return [each for each in state.tables() if each.kind.clock is Clock.WALL]
 
 
 def is_wall_due(timers: Iterable[StoredTable], wall_ms: int) -> bool:
@@ -108,11 +109,11 @@ async def _close_expired(callbacks: Callbacks) -> list[_InOrder]:
     found: list[_InOrder] = []
     if callbacks.context.is_settling:
         return found
-    for table in callbacks.context.unfrozen(callbacks.context.tables()):
+    for table in callbacks.context.unfrozen(callbacks.state.tables()):
         for part in list(table.parts.values()) if table.kind.clock is Clock.PARTITION else ():
             if part.newest_ms is None:
                 part.expiry.backlog = False  # An abort has emptied the table.
-            if not part.is_dirty or part.newest_ms is None:
+            if not part.is_dirty or part.newest_ms is None or table.kind.due is None:
                 continue
             due = _InOrder([table.kind.due(table, part, part.newest_ms)])
             if due.exists():
@@ -233,7 +234,7 @@ async def _close_together(closing: Closing, callbacks: Callbacks, clocks: TaskCl
 
 async def _close_in_order(tasks: Sequence[_InOrder], closing: Closing, callbacks: Callbacks) -> int:
     """Call back for the due rows of several tasks; return the clock up to which that is done."""
-    sender, called_before = sender_of(callbacks.context.app), callbacks.called
+    sender, called_before = callbacks.sender, callbacks.called
     queue = [(each.turn, n) for n, each in enumerate(tasks) if each.turn]
     heapify(queue)
     until_ms = min([closing.until_ms, *(each.agenda.known_ms() for each in tasks)])

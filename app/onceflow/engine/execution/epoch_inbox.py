@@ -32,7 +32,7 @@ class EpochEnded(NamedTuple):
 class EndsWithEpoch:
     """A part of the worker that has something which ends with each commit epoch.
 
-    `Parts.make_epochs` lists these parts, in the order in which they are called.
+    `Parts._make_open_epoch` lists these parts, in the order in which they are called.
     """
 
     def committed(self, ended: EpochEnded) -> None:

@@ -30,8 +30,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from onceflow.engine.clients.components import components_of
 from onceflow.engine.execution.engine_loop import EngineLoop
 from onceflow.engine.execution.stream_reader import Batch, Blamed, Reader, Suspected
 from onceflow.errors import invariant
@@ -641,7 +642,7 @@ def restamp(gate: Gate, stamp: Stamp) -> None:
 
 def gate_of(app: AppT) -> Gate:
     """Return the gate of an app whose broker is ``onceflow://``."""
-    return cast("Any", app).transport.runtime.gate
+    return components_of(app)[Gate]
 
 
 def _ignore(batch: Batch, agent: str = "") -> None:

@@ -12,7 +12,7 @@ from faust import Topic as FaustTopic
 from faust.exceptions import ValueDecodeError
 from faust.models import Record
 from faust.serializers.schemas import Schema
-from faust.types import TP, AppT, Message
+from faust.types import TP, AppT, HeadersArg, Message
 from faust.types.tuples import ConsumerMessage
 
 from onceflow.columns.json_parsing import read_json
@@ -50,7 +50,7 @@ def message_of(app: AppT, run: Run, index: int) -> Message:
         run.offsets[index],
         run.event_times[index] / 1000.0,
         0,
-        cast("Any", [each for each in headers if each[0] != KEY_HEADER] if headers else []),
+        cast("HeadersArg", [each for each in headers if each[0] != KEY_HEADER] if headers else []),
         run.keys[index],
         run.values[index],
         None,

@@ -14,7 +14,7 @@ from datetime import UTC, tzinfo
 from functools import cached_property
 from itertools import compress
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast, get_origin
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_origin
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
@@ -23,6 +23,7 @@ from faust.types.models import FieldDescriptorT
 
 from onceflow.columns.json_decoding import REFUSED
 from onceflow.columns.timestamps import UNITS, event_ms, events_ms
+from onceflow.engine.clients.faust_internals import model_fields
 from onceflow.engine.execution.batch_slicing import part_of, picked
 from onceflow.engine.execution.event import RecordRef, TimingEvent, current_event_ref
 from onceflow.engine.execution.stream_reader import Batch
@@ -33,7 +34,6 @@ from onceflow.errors import ConfigError, DeserializationError
 from onceflow.ids import Stamp
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
     from onceflow.kafka.records import Run
 
 _UNKNOWN_MS: Final = -1
@@ -85,7 +85,7 @@ def take_times(run: Run, times: Mapping[str, TopicTime]) -> None:
 
     Args:
         run: as Kafka has it.
-        times: `Context.times`.
+        times: `TopicRegistry.times`.
     """
     if run.topic in times:
         times[run.topic].take(run)
@@ -93,11 +93,11 @@ def take_times(run: Run, times: Mapping[str, TopicTime]) -> None:
         run.event_times = stated_times(run, header_times(run))
 
 
-def note_time(context: Context, topic: Subscription, source: TimeSource) -> None:
+def note_time(times: dict[str, TopicTime], topic: Subscription, source: TimeSource) -> None:
     """Let the records of a topic have the times that are in them, for all who read it."""
     made = TopicTime(topic, source)
     for name in topic.topics:
-        known = context.times.setdefault(name, made)
+        known = times.setdefault(name, made)
         if known.source != source:
             raise ConfigError(
                 f"The topic {name} is declared twice with different time=, time_unit= or "
@@ -263,7 +263,7 @@ def _are_members(model: Any, names: list[str]) -> bool:
 def _check_field(model: Any, name: str) -> None:
     """Check that a model has a field."""
     if isinstance(model, type) and issubclass(model, Record) and not hasattr(model, name):
-        fields = ", ".join(cast("Any", model)._options.fields)  # noqa: SLF001 - Faust's description of the class
+        fields = ", ".join(model_fields(model))
         raise ConfigError(
             f"time={name!r}: {model.__name__} has no such field. No records were processed. Use "
             f"one of {fields}."

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from faust.types import TP, AppT
 
@@ -97,7 +97,7 @@ class Traces(EndsWithEpoch):
     @classmethod
     def of(cls, app: AppT, gate: Gate) -> Traces | None:
         """Return the spans of an application, or None if it has no sensor for them."""
-        found = [each for each in cast("Any", app).sensors if is_tracing(each)]
+        found = [each for each in app.sensors if is_tracing(each)]
         return cls(found[0], gate) if found else None
 
     def propagate(self, sender: object, headers: list[tuple[str, bytes]], **record: object) -> None:
@@ -225,3 +225,21 @@ def _link(span: Any, events: Sequence[RecordEvent]) -> None:
         context = trace.get_current_span(propagate.extract(texts)).get_span_context()
         if context.is_valid:
             span.add_link(context)
+
+
+class Tracing:
+    """Holds the `Traces` of an application, whose sensors are known only once it starts.
+
+    Attributes:
+        traces: None before `start`, and if the app has no OpenTelemetry sensor.
+    """
+
+    def __init__(self, app: AppT, gate: Gate) -> None:
+        self.traces: Traces | None = None
+        self._app = app
+        self._gate = gate
+
+    def start(self) -> Traces | None:
+        """Look for the app's OpenTelemetry sensor, and return the new value of ``traces``."""
+        self.traces = Traces.of(self._app, self._gate)
+        return self.traces

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
@@ -39,6 +39,7 @@ from onceflow.safe_text import REASON_BYTES_MAX, ErrorText, text_of, utf8
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.engine.execution.tracing import Tracing
     from onceflow.engine.failures.rejected_sends import RefusedSends
     from onceflow.engine.output.sender import Sender
 
@@ -233,6 +234,7 @@ class DeadLetters(EndsWithEpoch):
     inbox: Inbox
     sender: Sender
     refused: RefusedSends
+    tracing: Tracing
 
     def __post_init__(self) -> None:
         self.errors: dict[tuple[Partition, int, str], ErrorText] = {}
@@ -251,8 +253,8 @@ class DeadLetters(EndsWithEpoch):
     def failed(self, suspected: Suspected, error: BaseException) -> ErrorText:
         """Log and count that an agent failed, and remember why."""
         agent, _, blamed = suspected
-        if self.context.traces is not None:
-            self.context.traces.failed(suspected, error)
+        if self.tracing.traces is not None:
+            self.tracing.traces.failed(suspected, error)
         text = self.remember(blamed.partition, blamed.offset, agent, error)
         if _is_logged(self._failed, agent):
             log.error(
@@ -337,7 +339,7 @@ class DeadLetters(EndsWithEpoch):
         topic = self.context.dead_letter_topic
         transaction = self.clients.transaction
         key, value = run.keys[index], run.values[index]
-        whole = cast("Any", [*(original or []), *headers, stack])
+        whole = [*(original or []), *headers, stack]
         fits = self.refused.takes_letter(topic, letter)
         delivered = self.refused.letter_reporter(topic, letter)
         produce = partial(self.sender.produce, transaction, topic, on_delivery=delivered)

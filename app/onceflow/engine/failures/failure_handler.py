@@ -122,6 +122,7 @@ class Failures(EndsWithEpoch):
         aborts: how many attempts were aborted.
         seals_failed: seals that failed in a row; 0 again after a commit.
         let_rest: holds a partition back for a while, after one of its records has cost an attempt.
+        waits_for_kafka: returns whether Kafka may be the reason why a record takes long.
     """
 
     context: Context
@@ -131,6 +132,7 @@ class Failures(EndsWithEpoch):
     letters: DeadLetters
     isolation: Isolation
     let_rest: Callable[[Partition], None]
+    waits_for_kafka: Callable[[], bool]
 
     def __post_init__(self) -> None:
         self.watched: dict[int, _Watched] = {}
@@ -499,7 +501,7 @@ class Failures(EndsWithEpoch):
         reached the others' position; the attempt is then replayed in smaller pieces. No record is
         to blame while Kafka does not answer, because it may be waiting for a topic or a query.
         """
-        if self.context.waits_for_kafka():
+        if self.waits_for_kafka():
             self._log_overdue()
             self.inbox.post(ev.DrainTimedOut(commit_epoch))
             return
@@ -615,7 +617,7 @@ class Failures(EndsWithEpoch):
         seen: dict[int, _Watched] = {}
         for reader, held in working(self.gate.cursors):
             before = self.watched.get(id(reader))
-            if before is None or before.held != held or self.context.waits_for_kafka():
+            if before is None or before.held != held or self.waits_for_kafka():
                 seen[id(reader)] = _Watched(held, now_s)
             elif now_s - before.since_s > bound_s:
                 # Always an abort: it is the only way to stop an actor that is still running.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from faust.exceptions import DecodeError
 
@@ -174,7 +174,7 @@ class EndingHere:
         """Finish the records that an agent has in hand, and restart the agent for the next ones."""
         self.gate.left_out.add(record)
         record.ack()
-        agents = cast("Any", self.context.app).agents
+        agents = self.context.app.agents
         self.inbox.spawn(agents[record.channel.cursor.owner].replace_actor_of(record))
 
 

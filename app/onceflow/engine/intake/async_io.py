@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.context import Context
     from onceflow.engine.execution.gate import Cursor
     from onceflow.engine.execution.subscription import Subscription
+    from onceflow.engine.execution.tracing import Tracing
     from onceflow.engine.failures.failure_handler import Failures
 
 _CANCEL_S = 0.5
@@ -207,7 +208,7 @@ class AgentCalls:
         event = AheadEvent(self._channel, batch, first.index, [*values])
         event.value = given
         current_event_ref.set(RecordRef(event))
-        traces = self._calls.context.traces
+        traces = self._calls.tracing.traces
         with nullcontext() if traces is None else traces.call(self._channel, self._events(called)):
             returned = await self.ahead.function(given)
         if not self.ahead.batch:
@@ -332,12 +333,14 @@ class Calls(EndsWithEpoch):
     def __init__(
         self,
         context: Context,
+        tracing: Tracing,
         failures: Failures,
         inputs: Inputs,
         cursors: Callable[[Partition], list[Cursor]],
         moved: Callable[[Input], None],
     ) -> None:
         self.context = context
+        self.tracing = tracing
         self.inputs = inputs
         self.failures = failures
         self.moved = moved

@@ -47,6 +47,8 @@ from onceflow.observe import catalogue
 if TYPE_CHECKING:
     from onceflow.engine.execution.gate import Cursor, Gate
     from onceflow.engine.intake.async_io import Calls
+    from onceflow.engine.intake.topic_registry import TopicRegistry
+    from onceflow.engine.topology.dataflow_graph import Graph
     from onceflow.kafka.poll_thread import PollThread
 
 
@@ -85,6 +87,8 @@ class Intake(EndsWithEpoch):
     def __init__(
         self,
         context: Context,
+        topic_registry: TopicRegistry,
+        graph: Graph,
         gate: Gate,
         inbox: Inbox,
         policy: FailurePolicy,
@@ -92,6 +96,7 @@ class Intake(EndsWithEpoch):
         held_bytes: Callable[[], int],
     ) -> None:
         self.context = context
+        self._times = topic_registry.times
         self.gate = gate
         self.inbox = inbox
         self.held_bytes = held_bytes
@@ -99,7 +104,9 @@ class Intake(EndsWithEpoch):
         self.inputs = Inputs()
         self.progress = ReadProgress(context, inbox, self.inputs, lambda: self.poll)
         self.waits = TableWaits(context, self.progress, self.cursors, self._table_moved)
-        self.schemas = SchemaWait(context, inbox, self._lacking, self._learnt)
+        self.schemas = SchemaWait(
+            context, graph, topic_registry.naming, inbox, self._lacking, self._learnt
+        )
         self.isolation = Isolation(
             inbox, gate, policy, letters, self.inputs, self.cursors, self.release
         )
@@ -180,7 +187,7 @@ class Intake(EndsWithEpoch):
 
     def _readable(self, run: Run) -> None:
         """Use queued records whose schemas are known."""
-        take_times(run, self.context.times)
+        take_times(run, self._times)
         self.calls.arrived(run)
 
     def _is_crowded(self, at: Input, poll: PollThread) -> bool:
@@ -271,7 +278,7 @@ class Intake(EndsWithEpoch):
     def _for_tables(self, at: Input) -> int:
         """Return how many records of a partition's first run need not wait for a table."""
         first, topic = at.queue[0], at.partition.topic
-        if first.lacking and topic in self.context.times and topic in self.waits.waits:
+        if first.lacking and topic in self._times and topic in self.waits.waits:
             return 0  # their times are not known yet
         return self.waits.ready(first.run, first.arrival)
 

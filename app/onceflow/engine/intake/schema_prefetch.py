@@ -7,16 +7,16 @@ a schema wait, in their order, and all others go on. Event loop only.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
 
-from faust.types import SchemaT
+from faust.types import AppT, SchemaT
 
 from onceflow.engine.clients.context import Context
 from onceflow.engine.clients.topic_creation import plans_of
 from onceflow.engine.execution.epoch_inbox import Inbox
 from onceflow.engine.serde.schema_codec import NamingCodec, SchemaPart, TopicSchemas, naming_codec
-from onceflow.engine.topology.agent_inspection import connections_of
+from onceflow.engine.topology.dataflow_graph import Graph
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.records import Run
@@ -44,7 +44,7 @@ class Naming(NamedTuple):
     described: SchemaT
 
 
-def note_naming(context: Context, topics: Iterable[str], described: SchemaT) -> None:
+def note_naming(naming: dict[str, Naming], topics: Iterable[str], described: SchemaT) -> None:
     """Record how topics are described, if their keys or values name schemas."""
     keys = naming_codec(described.key_serializer)
     values = naming_codec(described.value_serializer)
@@ -52,21 +52,22 @@ def note_naming(context: Context, topics: Iterable[str], described: SchemaT) -> 
         return
     for topic in topics:
         # Two agents may describe a topic differently.
-        known = context.naming.get(topic, Naming(None, None, described))
-        context.naming[topic] = Naming(known.keys or keys, known.values or values, known.described)
+        known = naming.get(topic, Naming(None, None, described))
+        naming[topic] = Naming(known.keys or keys, known.values or values, known.described)
 
 
-def parts_in_use(context: Context) -> Iterator[tuple[SchemaPart, frozenset[Use]]]:
+def parts_in_use(
+    app: AppT, graph: Graph, codecs: Mapping[str, Naming]
+) -> Iterator[tuple[SchemaPart, frozenset[Use]]]:
     """Yield the keys and values in the topics of an app that name schemas, and how they are used.
 
     Topics that no agent is known to write to count as only read: a first send checks again.
     """
-    app: Any = context.app
-    plans, sources = plans_of(app), context.sources()
-    found = [connections_of(agent, sources) for agent in app.agents.values()]
+    plans = plans_of(app)
+    found = [graph.connections(agent) for agent in app.agents.values()]
     read = {name for each in found for name in each.reads}
     written = {name for each in found for name in each.sends}
-    for topic, naming in sorted(context.naming.items()):
+    for topic, naming in sorted(codecs.items()):
         if topic in plans and plans[topic].is_internal:
             continue  # Records are sent there unchanged.
         uses = frozenset({Use.WRITE} if topic in written else {Use.READ})
@@ -83,6 +84,8 @@ class SchemaWait:
     def __init__(
         self,
         context: Context,
+        graph: Graph,
+        naming: dict[str, Naming],
         inbox: Inbox,
         lacking: Callable[[bytes], list[Partition]],
         learnt: Callable[[bytes], None],
@@ -91,11 +94,15 @@ class SchemaWait:
 
         Args:
             context: of the app.
+            graph: tells which topics the app reads and writes.
+            naming: `TopicRegistry.naming`.
             inbox: runs the requests.
             lacking: returns the partitions whose queued records lack a schema.
             learnt: called when a schema is known.
         """
         self._context = context
+        self._graph = graph
+        self._naming = naming
         self._inbox = inbox
         self._partitions_lacking = lacking
         self._learnt = learnt
@@ -112,7 +119,7 @@ class SchemaWait:
 
     async def start(self) -> None:
         """Return when the registry has answered, if a topic needs it."""
-        naming = self._context.naming
+        naming = self._naming
         for topic, (_, _, described) in list(naming.items()):
             # The application may have registered codecs of its own with these names since.
             if not any(map(naming_codec, (described.key_serializer, described.value_serializer))):
@@ -125,12 +132,12 @@ class SchemaWait:
         """Check that the registry answers and no schema has rules; raises as `start`. Blocks."""
         schemas = self._context.schemas
         schemas.registry.check()
-        for part, uses in parts_in_use(self._context):
+        for part, uses in parts_in_use(self._context.app, self._graph, self._naming):
             schemas.check_rules(part.wish(), uses)
 
     def lacking(self, run: Run) -> set[bytes]:
         """Return the schemas of a run that are not known, and begin to request them."""
-        naming = self._context.naming.get(run.topic)
+        naming = self._naming.get(run.topic)
         if naming is None:
             return set()
         lacking: set[bytes] = set()

@@ -7,10 +7,11 @@ the agent waited instead, its epoch would stay open, and could not get the chang
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.decisions.event_time.watermarks import latest_of
 from onceflow.decisions.table_waits import Followed, check_waits, going
+from onceflow.engine.clients.components import components_of
 from onceflow.engine.clients.context import Context, wall_ms
 from onceflow.engine.execution.input_partition import Arrival, Inputs
 from onceflow.environment import env
@@ -178,4 +179,4 @@ class TableWaits:
 
 def table_waits_of(app: AppT) -> TableWaits:
     """Return the waiting records of an app whose broker is ``onceflow://``."""
-    return cast("Any", app).transport.runtime.inflow.waits
+    return components_of(app)[TableWaits]

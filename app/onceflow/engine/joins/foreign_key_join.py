@@ -39,8 +39,10 @@ from onceflow.decisions.joins.table_join import (
     step,
     told_again,
 )
-from onceflow.engine.clients.context import context_of
+from onceflow.engine.clients.components import components_of
+from onceflow.engine.clients.faust_internals import model_fields
 from onceflow.engine.execution.event import current_record
+from onceflow.engine.intake.topic_registry import TopicRegistry
 from onceflow.engine.joins.table_join import (
     PLAIN_KEYS,
     EqualKeys,
@@ -259,7 +261,7 @@ class ForeignKey(TableJoin):
         """Make a partition of the left table, which may be that of several joins."""
         joins = [
             join
-            for join in self.context.table_joins
+            for join in self.registry
             if isinstance(join, ForeignKey) and join.left is self.left
         ]
         return NamingPartition(joins, codec, number, store)
@@ -298,7 +300,7 @@ class ForeignKey(TableJoin):
                 "Materialize the table from a topic: "
                 f'app.Table("{self.right.name}").follow(changes). See app/docs/joins.md.'
             )
-        naming = context_of(self.right.app).naming
+        naming = components_of(self.right.app)[TopicRegistry].naming
         named = {topic for topic in self.right.followed if topic in naming and naming[topic].keys}
         if named:
             raise ConfigError(
@@ -308,7 +310,7 @@ class ForeignKey(TableJoin):
                 "Forward the changes to a topic with key_type=str, and have the table follow that "
                 "topic."
             )
-        if self.right.followed & {str(join.pairs) for join in self.context.table_joins}:
+        if self.right.followed & {str(join.pairs) for join in self.registry}:
             raise ConfigError(
                 f"Join {self.name}: table {self.right.name} follows another table-table join, "
                 "whose results are not partitioned by their key. No records were processed. "
@@ -541,7 +543,7 @@ def _key_in(left: StoredTable, name: str, by: Any) -> Callable[[Any], Any]:
         )
     model: Any = left.value_type
     if isinstance(model, type) and issubclass(model, Record):
-        fields = cast("Any", model)._options.fields  # noqa: SLF001 - Faust's description of it
+        fields = model_fields(model)
         if by not in fields:
             raise ConfigError(
                 f"Join {name}: {model.__name__} has no field {by!r}. No records were processed. "

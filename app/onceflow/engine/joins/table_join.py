@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cached_property
 from hashlib import blake2b
 from itertools import chain, islice
@@ -24,14 +24,16 @@ from faust.serializers.codecs import Codec
 from onceflow.decisions.commit.events import Start
 from onceflow.decisions.joins.stream_join import JoinKind
 from onceflow.decisions.joins.table_join import Pair, pair_of
-from onceflow.engine.clients.context import DeclaredJoin, context_of
+from onceflow.engine.clients.components import components_of
+from onceflow.engine.clients.context import DeclaredJoin
 from onceflow.engine.clients.topic_creation import REPARTITION_CONFIG, plan_partitions
-from onceflow.engine.output.sender import sender_of
+from onceflow.engine.output.sender import Sender
 from onceflow.engine.serde.typed_json import note_before
 from onceflow.engine.stores.epoch_seal import produce_results
 from onceflow.engine.stores.stored_table import StoredTable, TableKind
 from onceflow.engine.stores.table_codec import PlainCodec
 from onceflow.engine.stores.table_partition import Cell, TablePartition
+from onceflow.engine.topology.dataflow_graph import graph_of
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.ids import Incarnation, Partition, TaskId
@@ -82,7 +84,8 @@ PLAIN_KEYS: Final = frozenset({str, int, bytes})
 class Outgoing:
     """What a join sends in an epoch."""
 
-    def __init__(self, transaction: TransactionalProducer) -> None:
+    def __init__(self, transaction: TransactionalProducer, sender: Sender) -> None:
+        self._rules = sender.timestamps
         self.produced: Counter[str] = Counter()
         self.pairs = self.alone = 0
         self._transaction = transaction
@@ -93,8 +96,9 @@ class Outgoing:
         """Send records by their keys to a partition, all with the same time."""
         keys, values = list(records), list(records.values())
         times_ms = None if at_ms is None else [at_ms] * len(keys)
-        rules = sender_of(topic.app).timestamps
-        await produce_results(self._transaction, rules, str(topic), number, keys, values, times_ms)
+        await produce_results(
+            self._transaction, self._rules, str(topic), number, keys, values, times_ms
+        )
         self.produced[str(topic)] += len(keys)
 
 
@@ -129,7 +133,9 @@ class Note(NamedTuple):
     partition: int
 
 
-def look_back(context: Any, starts: Mapping[Partition, Start]) -> None:
+def look_back(
+    joins: Sequence[TableJoin], counts: Mapping[str, int], starts: Mapping[Partition, Start]
+) -> None:
     """Let joins begin again in tasks whose tables a program without them may have changed.
 
     A program with this join commits to all topics of a task together. If the other topics name
@@ -137,7 +143,6 @@ def look_back(context: Any, starts: Mapping[Partition, Start]) -> None:
     the owners equal again, so it commits a note into the join's changelog. The first epoch writes
     the same row, so that the store gets it too.
     """
-    counts, joins = context.partition_counts, context.table_joins
     of_joins = {str(topic) for join in joins for topic in join.topics}
     owners: dict[TaskId, set[Incarnation | None]] = defaultdict(set)
     for partition, start in starts.items():
@@ -176,7 +181,8 @@ class TableJoin(ABC):
     def __init__(self, left: StoredTable, right: StoredTable, kind: JoinKind, name: str) -> None:
         self.name = name
         self.left, self.right, self.kind = left, right, kind
-        self.context: Any = context_of(left.app)
+        self.context, self.graph = left.context, graph_of(left.app)
+        self.registry = components_of(left.app)[JoinRegistry]
         self.topics: list[Any] = []
         self.parts: list[str] = []
         tables = left, right
@@ -193,7 +199,7 @@ class TableJoin(ABC):
         self.overdue: list[Note] = []
         self._terms = b""
         self._sent: Outgoing | None = None
-        self.context.table_joins.append(self)
+        self.registry.append(self)
 
     def show(self, by: str) -> None:
         """Let the join be shown as one; ``by`` says what partners have in common."""
@@ -237,14 +243,14 @@ class TableJoin(ABC):
         self.sources = {*sources.get(self.left.name, ()), *sources.get(self.right.name, ())}
         self._has_unknown_sources = not {self.left.name, self.right.name} <= sources.keys()
         names = [str(topic) for topic in self.topics]
-        self.context.graph.add_origins(names, self.sources)
+        self.graph.add_origins(names, self.sources)
         for topic in self.topics:
             await topic.declare()
-        await sender_of(self.left.app).declarations.require(names)
+        await self.left.sender.declarations.require(names)
 
     async def emit(self, transaction: TransactionalProducer, clocks: TaskClocks) -> Counter[str]:
         """Send what the epoch has changed; returns how many records went to which topic."""
-        out = Outgoing(transaction)
+        out = Outgoing(transaction, self.left.sender)
         await self.collect(out, clocks)
         self._sent = out
         return out.produced
@@ -292,6 +298,10 @@ class TableJoin(ABC):
         if at is not None and at.pending is not None:
             times_ms += [each.clock_ms or 0 for each in at.pending.inputs.values()]
         return max(times_ms, default=None)
+
+
+class JoinRegistry(list[TableJoin]):
+    """The table-table joins of one application; each adds itself when it is declared."""
 
 
 class EqualKeys(TableJoin):

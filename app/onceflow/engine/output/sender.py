@@ -24,6 +24,7 @@ from weakref import ref
 from faust.types import TP, AppT, FutureMessage
 from faust.types.tuples import RecordMetadata
 
+from onceflow.engine.clients.components import components_of
 from onceflow.engine.execution.channel_event import CarriedEvent
 from onceflow.engine.execution.effect_admission import (
     SEND,
@@ -665,7 +666,7 @@ def takes_batches(sender: Sender) -> bool:
 
 def sender_of(app: AppT) -> Sender:
     """Return the sender of an app whose broker is ``onceflow://``."""
-    return cast("Any", app).transport.runtime.sender
+    return components_of(app)[Sender]
 
 
 def _finished(topic: str) -> OutsideRecord:

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import Clients
     from onceflow.engine.clients.offset_backup import Positions
     from onceflow.engine.commit.membership import Membership
+    from onceflow.engine.tables.state_registry import StateRegistry
 
 _AGAIN_S = 1.0
 
@@ -43,6 +44,7 @@ class OtherPrograms:
     """Compares the owners of this worker's tasks."""
 
     context: Context
+    state_registry: StateRegistry
     clients: Clients
     positions: Positions
     membership: Membership
@@ -87,7 +89,7 @@ class OtherPrograms:
     async def _topics_of_others(self) -> list[str]:
         """Return the topics of other programs whose partitions belong to tasks of this worker."""
         context, counts = self.context, self.context.partition_counts
-        tables = changelogs_of(context)
+        tables = changelogs_of(self.state_registry)
         read = {topic for topic in counts if not topic.endswith(LEADER_SUFFIX)}
         tasks = {TaskId(counts[each.topic], each.number) for each in self.membership.assigned}
         if not tables or not tasks:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Generator, Iterator
+from collections.abc import Awaitable, Callable, Generator, Iterator, MutableSequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.decisions.upgrade.cutover import Stage
+from onceflow.engine.clients.faust_internals import app_tasks
 from onceflow.patching import Wrappers
 
 if TYPE_CHECKING:
@@ -45,13 +46,13 @@ class BackgroundTasks:
 
     def __init__(self, context: Context) -> None:
         self.skipped: list[str] = []
-        self._app = cast("Any", context.app)
+        self._app = context.app
         self._succession = context.succession
         self._role_changed = asyncio.Event()
 
     @property
-    def _tasks(self) -> list[Callable[[], Awaitable[Any]]]:
-        return self._app._app_tasks  # noqa: SLF001 - Faust's list of all three kinds
+    def _tasks(self) -> MutableSequence[Callable[[], Awaitable[Any]]]:
+        return app_tasks(self._app)
 
     @property
     def _is_active(self) -> bool:

@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from faust.types import AgentT, TopicT
 
@@ -67,7 +67,7 @@ class Counting:
 
     def __init__(self, runtime: Parts) -> None:
         self._runtime = runtime
-        self._agents: Mapping[str, Any] = cast("Any", runtime.app).agents
+        self._agents: Mapping[str, Any] = runtime.app.agents
         self._graph = runtime.graph
         self._readers: dict[str, set[str]] = {}
 
@@ -108,11 +108,14 @@ class Counting:
     def _is_private(self, table: Any, owner: str) -> bool:
         """Return whether only one agent, which reads one topic, can see the changes of a table."""
         if (
-            table in self._runtime.aggregates
+            table in self._runtime.state_registry.aggregates
             or table.follows_clock
             or table.closes_windows()
             or table.followed
-            or any(table in (join.left, join.right) for join in self._runtime.table_joins)
+            or any(
+                table in (join.left, join.right)
+                for join in self._runtime.state_registry.table_joins
+            )
         ):
             return False
         others = [
@@ -165,15 +168,17 @@ class BoundedRun:
 
     async def reached(self) -> None:
         """Return when nothing is left to do."""
-        self._runtime.is_bounded = True
+        self._runtime.context.is_bounded = True
         await self._read()
         # A standby must not advance its stream time: the records after the cutover would be late.
-        may_close = self._runtime.has_event_time and not self._runtime.succession.is_silent
+        may_close = (
+            self._runtime.context.has_event_time and not self._runtime.context.succession.is_silent
+        )
         if self.until is RunUntil.CLOSED and may_close:
             await self._close()
         while left := await self._left_in_sinks():
             await self._wait(left)
-        self.is_over, self._runtime.is_bounded = True, False
+        self.is_over, self._runtime.context.is_bounded = True, False
         log.info(LogEvent.RUN_OVER)
 
     async def _read(self, topics: Collection[str] | None = None) -> None:
@@ -189,13 +194,13 @@ class BoundedRun:
     async def _asked_ends(self, topics: Collection[str] | None = None) -> Mapping[Partition, int]:
         while True:
             try:
-                partitions = self._runtime.subscribed
+                partitions = self._runtime.context.subscribed
                 if topics is not None:
                     partitions = frozenset([each for each in partitions if each.topic in topics])
                 if partitions:
                     return await self._runtime.clients.admin.end_offsets(partitions)
             except OnceflowError as error:
-                self._runtime.trouble.note_or_raise(error)
+                self._runtime.context.trouble.note_or_raise(error)
             await self._wait({"worker startup": 1})
 
     async def _left(self, ends: Mapping[Partition, int]) -> dict[str, int]:
@@ -212,10 +217,12 @@ class BoundedRun:
                 for partition, end in ends.items()
                 if (at := self._ends.passed(partition, offsets.get(partition, 0))) < end
             }
-            busy = [each.name for each in self._runtime.table_joins if each.is_busy()]
+            busy = [
+                each.name for each in self._runtime.state_registry.table_joins if each.is_busy()
+            ]
             return left | {f"join {name}": 1 for name in busy}
         except OnceflowError as error:
-            self._runtime.trouble.note_or_raise(error)
+            self._runtime.context.trouble.note_or_raise(error)
             return {"Kafka is unavailable": 1}
 
     async def _left_in_sinks(self) -> dict[str, int]:
@@ -225,7 +232,7 @@ class BoundedRun:
         try:
             left = {f"sink {name}": 1 for name, each in appliers if not await each.is_drained()}
         except OnceflowError as error:
-            runtime.trouble.note_or_raise(error)
+            runtime.context.trouble.note_or_raise(error)
             return {"Kafka is unavailable": 1}
         if runtime.inbox.machine.branch.is_left:
             left["prepared transactions in two-phase-commit sinks"] = 1
@@ -248,7 +255,9 @@ class BoundedRun:
 
     def _elsewhere(self) -> frozenset[Partition]:
         """Return the partitions that other workers still have, or that are being taken over."""
-        return self._runtime.subscribed - self._runtime.inbox.machine.committed_offsets.keys()
+        return (
+            self._runtime.context.subscribed - self._runtime.inbox.machine.committed_offsets.keys()
+        )
 
     async def _close_what_is_here(self) -> None:
         """Close all stored windows, then those that their results have filled, and so on.
@@ -266,7 +275,9 @@ class BoundedRun:
             await self._read()
         is_fed, counting = self._has_receivers() or self._feeds_itself(), Counting(runtime)
         is_read = False
-        for _ in range(2 * (1 + len(runtime.partition_counts) + len(runtime.tables()))):
+        for _ in range(
+            2 * (1 + len(runtime.context.partition_counts) + len(runtime.state_registry.tables()))
+        ):
             last = clocks.dues(*clocks.timed())
             if last is None:
                 if is_read:
@@ -275,9 +286,9 @@ class BoundedRun:
             is_read = last is None
             last_ms = max(last.last_ms, self._last_session_ms()) if last else 0
             await self._wait_for_all_partitions()
-            chained = ChainedTables(runtime)
+            chained = ChainedTables(runtime.context, runtime.tasks.clocks, runtime.graph)
             while last and (dues := clocks.dues(*clocks.timed())) and dues.first_ms <= last_ms:
-                own = runtime.partition_counts.keys()
+                own = runtime.context.partition_counts.keys()
                 awaited = counting.awaited(own if is_fed else own - runtime.graph.origins.keys())
                 closing = Closing(dues.last_ms, awaited, await self._limits_ms(chained, awaited))
                 runtime.produced.clear()
@@ -301,7 +312,7 @@ class BoundedRun:
         if not chained.exist or not awaited:
             return {}
         runtime, before = self._runtime, dict[Feeds, int]()
-        for _ in runtime.partition_counts:  # No chain has more topics.
+        for _ in runtime.context.partition_counts:  # No chain has more topics.
             before = chained.limits_ms()
             runtime.produced.clear()
             await self._read(awaited)
@@ -318,7 +329,7 @@ class BoundedRun:
         """
         rests_ms = [
             part.rest_ms
-            for table in self._runtime.tables()
+            for table in self._runtime.state_registry.tables()
             for part in table.parts.values()
             if isinstance(part, SessionPartition)
         ]
@@ -331,7 +342,7 @@ class BoundedRun:
         if not self._open or env.monotonic() - self._told_s > TELL_S:
             self._open = sum(
                 sum(1 for _ in part.store.scan_keys(table.name, None, part.horizon(last_ms)))
-                for table in self._runtime.sources()
+                for table in self._runtime.state_registry.sources()
                 if table.follows_clock and table.closes_windows()
                 for part in table.parts.values()
             )
@@ -345,7 +356,7 @@ class BoundedRun:
         runtime = self._runtime
         tables = [
             each
-            for each in runtime.sources()
+            for each in runtime.state_registry.sources()
             if each.follows_clock and not isinstance(each, VersionedTable)
         ]
         of_joins = {id(each.alone) for each in tables if isinstance(each, JoinTable)}
@@ -355,7 +366,8 @@ class BoundedRun:
         """Return whether the app has sent to a topic that it reads, other than for ``group_by``."""
         runtime = self._runtime
         return bool(
-            runtime.produced & runtime.partition_counts.keys() - runtime.graph.origins.keys()
+            runtime.produced
+            & runtime.context.partition_counts.keys() - runtime.graph.origins.keys()
         )
 
     async def _wait(self, left: Mapping[str, int]) -> None:
@@ -370,7 +382,7 @@ class BoundedRun:
             self._told_s = now_s
             log.info(LogEvent.RUN_GOES_ON, left=sum(left.values()), of=shown)
         if now_s - self._moved_s > STILL_S_MAX:
-            cause = runtime.trouble.last()
+            cause = runtime.context.trouble.last()
             raise StandsStill(
                 f"The bounded run cannot finish: it has made no progress for {STILL_S_MAX:.0f} s. "
                 f"Waiting for: {shown}. Last error: {cause or 'none'}. The work done so far is "

@@ -18,7 +18,9 @@ from onceflow.decisions.event_time.watermarks import Feeds
 from onceflow.engine.tables.aggregate import WindowedAggregate
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.wiring import Parts
+    from onceflow.engine.clients.context import Context
+    from onceflow.engine.event_time.task_watermarks import TaskClocks
+    from onceflow.engine.topology.dataflow_graph import Graph
 
 _BEFORE_END_MS = 100
 """Faust's windows end this long before the next one starts, and results have that timestamp."""
@@ -27,9 +29,9 @@ _BEFORE_END_MS = 100
 class ChainedTables:
     """The tables of this worker whose results reach other tables through topics."""
 
-    def __init__(self, runtime: Parts) -> None:
-        self._runtime = runtime
-        clocks, graph = runtime.tasks.clocks, runtime.graph
+    def __init__(self, context: Context, clocks: TaskClocks, graph: Graph) -> None:
+        self._context = context
+        self._clocks = clocks
         tables = {
             (table.name, clocks.feeds(table, task)): table
             for task in clocks.timed()
@@ -55,8 +57,8 @@ class ChainedTables:
 
     def first_dues(self) -> Iterator[tuple[Any, Feeds, int]]:
         """Yield the table, its input topics and the first due time, per non-empty partition."""
-        clocks = self._runtime.tasks.clocks
-        bound_ms = clocks.wall_ms() + self._runtime.settings.clock_ahead_ms
+        clocks = self._clocks
+        bound_ms = clocks.wall_ms() + self._context.settings.clock_ahead_ms
         for task in clocks.timed():
             for table, part in clocks.parts(task):
                 if table.closes_windows() and (dues := part.dues(bound_ms)) is not None:

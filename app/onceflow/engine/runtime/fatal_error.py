@@ -12,8 +12,9 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Never, cast
+from typing import TYPE_CHECKING, Never, cast
 
+from onceflow.engine.clients.faust_internals import mark_crashed
 from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, InvariantViolation, OnceflowError
 from onceflow.safe_text import message_of
@@ -21,7 +22,9 @@ from onceflow.safe_text import message_of
 if TYPE_CHECKING:
     from faust.types import AppT
 
-    from onceflow.engine.runtime.wiring import Parts
+    from onceflow.engine.clients.context import Context
+    from onceflow.engine.execution.epoch_inbox import Inbox
+    from onceflow.engine.output.sender import Sender
 
 
 class Crashed(asyncio.Event):
@@ -29,32 +32,34 @@ class Crashed(asyncio.Event):
 
     def __init__(self, app: AppT) -> None:
         super().__init__()
-        self._app = cast("Any", app)
+        self._app = app
 
     async def wait(self) -> Never:
         """Wait for the crash, and raise its error."""
         await super().wait()
-        raise self._app.crash_reason
+        raise cast("BaseException", self._app.crash_reason)
 
 
-def leave(runtime: Parts, error: BaseException, exit_code: int) -> None:
+def leave(
+    context: Context, sender: Sender, inbox: Inbox, error: BaseException, exit_code: int
+) -> None:
     """End this process, or only the application if another program runs the process."""
-    if not runtime.is_guest:
+    if not context.is_guest:
         env.exit(exit_code)
-    app = cast("Any", runtime.app)
-    runtime.ended = ApplicationEnded(
+    app = context.app
+    context.ended = ApplicationEnded(
         f"The application {app.conf.id} has stopped in this process: {message_of(error)} It no "
         "longer sends records, processes input or serves queries. Fix the cause, then restart the "
         "process."
     )
-    runtime.gate.close(())
-    runtime.sender.end(runtime.ended)
-    runtime.inbox.halt()
-    app._crash(error)  # noqa: SLF001 - logs nothing, and reaches the parts of this application only
+    sender.gate.close(())
+    sender.end(context.ended)
+    inbox.halt()
+    mark_crashed(app, error)
     for agent in app.agents.values():
         for actor in agent.live_actors():
             actor.actor_task.cancel()
-    runtime.inbox.ending = asyncio.ensure_future(app.stop())
+    inbox.ending = asyncio.ensure_future(app.stop())
     sys.excepthook = partial(_exit_by_its_code, sys.excepthook)
 
 

@@ -171,14 +171,14 @@ class Queries(EndsWithEpoch):
     def is_ready(self) -> bool:
         """Whether the worker has begun, and knows its topics."""
         runtime = self._runtime
-        is_running = runtime.inbox.is_running and runtime.ended is None
-        return is_running and bool(runtime.partition_counts)
+        is_running = runtime.inbox.is_running and runtime.context.ended is None
+        return is_running and bool(runtime.context.partition_counts)
 
     async def answer(self, question: Question) -> Answer:
         """Answer a question of a client, or one that another worker passed on."""
         until_s = env.monotonic() + question.wait_s
         if not self.is_ready:
-            raise Unanswered(503, str(self._runtime.ended or "The worker is starting."))
+            raise Unanswered(503, str(self._runtime.context.ended or "The worker is starting."))
         target = self.target(question.table)
         self._check(target, question)
         try:
@@ -258,7 +258,7 @@ class Queries(EndsWithEpoch):
         found = self._targets.get(table)
         if found is not None:
             return found
-        for source in self._runtime.sources():
+        for source in self._runtime.state_registry.sources():
             if source.name == table:
                 found = Target(source, table, source.partition_count, shape_of(source))
                 self._targets[table] = found
@@ -267,12 +267,14 @@ class Queries(EndsWithEpoch):
 
     def _check(self, target: Target, question: Question) -> None:
         """Refuse a question that neither this worker nor a later attempt can answer."""
-        if question.owner not in {"", self._runtime.incarnation}:
+        if question.owner not in {"", self._runtime.context.incarnation}:
             raise Unanswered(421, "The query was addressed to a worker instance that has stopped.")
         is_versioned = isinstance(target.shape, VersionedShape)
         if question.at_ms is not None and (not is_versioned or question.key is None):
             raise Unanswered(400, "at= requires a key and a versioned table (history=).")
-        unknown = {each.topic for each in question.after} - self._runtime.partition_counts.keys()
+        unknown = {
+            each.topic for each in question.after
+        } - self._runtime.context.partition_counts.keys()
         if unknown:
             raise Unanswered(400, "after= specifies a topic that the application does not read.")
         if question.after and question.read is Read.EVENTUAL:
@@ -560,13 +562,13 @@ class Queries(EndsWithEpoch):
     def judge(self, marker: Marker | None) -> Proof:
         """Return what a stable marker proves to this worker at this moment."""
         runtime = self._runtime
-        return judge(marker, runtime.incarnation, runtime.epochs.transactions.begun)
+        return judge(marker, runtime.context.incarnation, runtime.epochs.transactions.begun)
 
     # -- other workers --
 
     async def _find_owners(self, tasks: Collection[TaskId]) -> None:
         """Read from Kafka's markers which workers have tasks, unless that is known already."""
-        counts = self._runtime.partition_counts.items()
+        counts = self._runtime.context.partition_counts.items()
         inputs = {
             Partition(topic, task.number): task
             for task in tasks

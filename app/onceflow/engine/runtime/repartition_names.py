@@ -27,6 +27,7 @@ from onceflow.name_suffix import is_elsewhere
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import Context
+    from onceflow.engine.clients.kafka_clients import Clients
     from onceflow.engine.runtime.wiring import Parts
 
 FORM_VARIABLE: Final = "ONCEFLOW_GROUP_BY_NAMES"
@@ -54,16 +55,16 @@ def _needed_form(context: Context, existing: Collection[str]) -> str:
     return "short" if _is_long(context) else "long"
 
 
-async def check_names(parts: Parts) -> None:
+async def check_names(context: Context, clients: Clients) -> None:
     """Raise a ConfigError if a worker would create repartition topics next to the existing ones."""
-    names, existing = parts.other_names, dict[str, object]()
+    names, existing = context.other_names, dict[str, object]()
     if names:
         with suppress(ConfigError):  # ACLs that hide the other names prove that they are not used.
-            existing |= await parts.clients.admin.topics([*names, *names.values()])
-    if form := _needed_form(parts, existing):
-        flag = "with" if form == "long" else "without"
+            existing |= await clients.admin.topics([*names, *names.values()])
+    if form := _needed_form(context, existing):
+        flag, topics = "with" if form == "long" else "without", ", ".join(sorted(existing))
         raise ConfigError(
-            f"{parts.app.conf.id} has the repartition topics {', '.join(sorted(existing))}, which "
+            f"{context.app.conf.id} has the repartition topics {topics}, which "
             f"got their names when it ran {flag} after= (--after). With the current settings it "
             "would use other topics, and leave their records unread. No records were processed. "
             f"Set the environment variable {FORM_VARIABLE}={form}. See app/docs/blue-green.md."
@@ -77,8 +78,8 @@ def adopt_names(parts: Parts, command: Sequence[str] = ()) -> None:
     own command line. If Kafka does not answer, the names stay as they are: a command reports that
     itself, and a worker calls `check_names`.
     """
-    own, names = f"{parts.app.conf.id}-", parts.other_names
-    agents = () if parts.has_twin else parts.app.agents.values()
+    own, names = f"{parts.app.conf.id}-", parts.context.other_names
+    agents = () if parts.context.has_twin else parts.app.agents.values()
     of_streams = [own + name for agent in agents for name in stream_topics(parts, agent)]
     wanted, existing = sorted({*names, *names.values(), *of_streams}), set[str]()
     if not wanted or is_elsewhere():
@@ -89,13 +90,13 @@ def adopt_names(parts: Parts, command: Sequence[str] = ()) -> None:
         existing |= admin.client.ask(
             "describe topics", lambda c, s: describe_topics(c, wanted, s), ADMIN_ATTEMPT_S
         ).keys()
-    parts.has_predecessor = bool(existing.intersection(of_streams))
-    if (form := _needed_form(parts, existing)) and FORM_VARIABLE not in os.environ:
+    parts.context.has_predecessor = bool(existing.intersection(of_streams))
+    if (form := _needed_form(parts.context, existing)) and FORM_VARIABLE not in os.environ:
         sys.stdout.flush()
         environ = {**os.environ, FORM_VARIABLE: form}
         os.execve(sys.executable, [*(command or sys.orig_argv)], environ)  # noqa: S606 - our own
 
 
-def may_lack_flag(parts: Parts) -> bool:
+def may_lack_flag(context: Context) -> bool:
     """Return whether `adopt_names` is worth a connection that nothing else needs."""
-    return parts.app.conf.version > 1 and not parts.settings.predecessor
+    return context.app.conf.version > 1 and not context.settings.predecessor

@@ -8,12 +8,13 @@ from collections.abc import Callable
 from functools import partial
 from importlib.metadata import version
 from platform import python_version
-from typing import Any, cast
+from typing import Any
 
 from faust.types import AppT
 
 from onceflow.columns.arrow import load_if_imported
 from onceflow.decisions.rescale import Stage
+from onceflow.engine.clients.components import components_of
 from onceflow.engine.clients.concurrency import concurrently
 from onceflow.engine.clients.topic_creation import DEAD_LETTERS
 from onceflow.engine.event_time.punctuation import Punctuator
@@ -22,7 +23,6 @@ from onceflow.engine.execution.input_partition import HeldBy
 from onceflow.engine.failures.failure_handler import options_of
 from onceflow.engine.runtime.background_tasks import BackgroundTasks
 from onceflow.engine.runtime.bounded_run import BoundedRun
-from onceflow.engine.runtime.fatal_error import leave
 from onceflow.engine.runtime.query_lookup import look_up
 from onceflow.engine.runtime.query_service import Queries
 from onceflow.engine.runtime.repartition_names import check_names
@@ -31,6 +31,7 @@ from onceflow.engine.runtime.status_collector import StatusCollector
 from onceflow.engine.runtime.topology_description import standing_still, warn_of_left
 from onceflow.engine.runtime.upgrade_watcher import SuccessionWatch
 from onceflow.engine.runtime.wiring import Parts
+from onceflow.engine.stores.query_lookup import LookupClient
 from onceflow.engine.stores.topic_materialization import let_wait
 from onceflow.engine.topology.agent_inspection import topic_names
 from onceflow.environment import env
@@ -76,7 +77,7 @@ def punctuator_of(app: AppT) -> Punctuator | None:
 
 def runtime_of(app: AppT) -> Runtime:
     """Return the runtime of an app whose broker is ``onceflow://``."""
-    return cast("Any", app).transport.runtime
+    return components_of(app)[Runtime]
 
 
 class Runtime(Parts):
@@ -95,12 +96,12 @@ class Runtime(Parts):
         self.queries = Queries(self)
         self.status = StatusCollector(self, self.queries)
         self.standstill = StandstillWatch(self)
-        self.call_guard = CallGuard(self, self.gate.loop)
-        self.background = BackgroundTasks(self)
+        self.call_guard = CallGuard(self.context, self.gate.loop)
+        self.background = BackgroundTasks(self.context)
         self.succession_watch = SuccessionWatch(self)
         self.claim_checks.append(self.succession_watch.claiming)
-        self.leave = partial(leave, self)
-        self.look_up = partial(look_up, self.queries.answer)
+        self.lookup_client = LookupClient(self.gate.loop, partial(look_up, self.queries.answer))
+        self.components.register(self, self.lookup_client)
         self._trimmed_s = self._looked_s = 0.0
         self._measured_s = float("-inf")
         self._seen: tuple[int, frozenset[Partition]] | None = None
@@ -109,46 +110,48 @@ class Runtime(Parts):
 
     async def start_worker(self) -> None:
         """Start clients, sinks and threads, and create the driver of the commit protocol."""
-        self.show(WorkerState.STARTING)
+        self.context.show(WorkerState.STARTING)
         self.gate.loop.bind()
-        cast("Any", self.app).exit_stack.callback(self._end_calls)
+        self.app.exit_stack.callback(self._end_calls)
         # The application may have been imported long ago, in the process that forked this one.
         self._trimmed_s = env.monotonic()
         for source in Heartbeat:
-            self.health.beat(source)
-        for table in self.tables():
+            self.context.health.beat(source)
+        for table in self.state_registry.tables():
             table.check_declared()
-        name = self.stores.lasting_name.take(self.settings.worker_id)
-        self.settings = self.settings.model_copy(update={"worker_id": name})
+        name = self.stores.lasting_name.take(self.context.settings.worker_id)
+        self.context.settings = self.context.settings.model_copy(update={"worker_id": name})
         self.name_lines()
         self.status.identify()
         self._serve()
-        self.metrics.update(
+        self.context.metrics.update(
             catalogue.BUILD_INFO,
             1,
             self.app.conf.id,
-            self.settings.worker_id or "",
+            self.context.settings.worker_id or "",
             version("onceflow"),
             python_version(),
             librdkafka_version(),
         )
         policy = self.failures.policy
-        policy.default = options_of(self.settings)
-        for name, agent in cast("Any", self.app).agents.items():
+        policy.default = options_of(self.context.settings)
+        for name, agent in self.app.agents.items():
             policy.options[name] = options_of(
-                self.settings, agent.policy, agent.retries_max, agent.retry_backoff_ms
+                self.context.settings, agent.policy, agent.retries_max, agent.retry_backoff_ms
             )
-            if self.has_event_time and _regroups(agent):
-                self.regrouping.add(name)
+            if self.context.has_event_time and _regroups(agent):
+                self.context.regrouping.add(name)
             if agent.after:
-                let_wait(agent, self.sources(), self.inflow.waits)
+                let_wait(agent, self.state_registry.sources(), self.inflow.waits)
             if agent.ahead is not None:
                 agent.call_ahead(self.inflow.calls)
         self.branches.end_transactions(self.stores.lives.dead())
         self.membership.connect()
-        topics = {*self.declarations.plans, self.positions.topic, self.dead_letter_topic}
-        await self.clients.start(topics.union(self._leader_topics, self.other_names.values()))
-        await check_names(self)
+        topics = {*self.declarations.plans, self.positions.topic, self.context.dead_letter_topic}
+        await self.clients.start(
+            topics.union(self._leader_topics, self.context.other_names.values())
+        )
+        await check_names(self.context, self.clients)
         await self._look_at_growth()
         await self.succession_watch.begin()
         self._apply_roles()
@@ -156,12 +159,12 @@ class Runtime(Parts):
         await self.ledger.start(self.clients)
         await self.participants.start()
         await self.outbox_sinks.open()
-        traced = () if self.traces is None else (self.traces,)
+        traced = () if self.tracing.traces is None else (self.tracing.traces,)
         self.make_epochs(self.status, self.queries, *traced)
         self.status.start()
         self.sender.in_worker = True
         self.sender.arrived = self.inbox.awake.set
-        self.sender.missing = self.fail
+        self.sender.missing = self.context.fail
         self.tune_process()
         log.info(
             LogEvent.WORKER_STARTED,
@@ -180,14 +183,14 @@ class Runtime(Parts):
     def _apply_roles(self) -> None:
         """Adapt external calls, background tasks and the status to this role and all later ones."""
         self.background.restrict_leader()
-        cast("Any", self.app).exit_stack.callback(self.call_guard.close)
+        self.app.exit_stack.callback(self.call_guard.close)
         for part in (self.inflow.calls, self.call_guard, self.background, self.status):
             part.apply_role()
-            self.succession.on_adopted.append(part.apply_role)
+            self.context.succession.on_adopted.append(part.apply_role)
 
     def _end_calls(self) -> None:
         """Fail the sends and calls that still wait when the application's tasks have stopped."""
-        error = self.ended or ApplicationEnded(
+        error = self.context.ended or ApplicationEnded(
             f"The application {self.app.conf.id} has stopped in this process. It no longer sends "
             "records or serves queries. Call it only while it is running."
         )
@@ -196,7 +199,7 @@ class Runtime(Parts):
 
     async def _look_at_growth(self) -> None:
         """Find out whether the application is getting more partitions."""
-        growth = self.growth = await self.positions.growth()
+        growth = self.context.growth = await self.positions.growth()
         if growth is None:
             return
         if growth.stage in (Stage.MOVING, Stage.RETURNING):
@@ -205,7 +208,7 @@ class Runtime(Parts):
                 "processed. Wait for 'onceflow rescale' to finish. If it was interrupted, run it "
                 "again with the same arguments. See app/docs/rescaling.md."
             )
-        if self.is_settling and self.ending.is_cut_short:
+        if self.context.is_settling and self.ending.is_cut_short:
             raise ConfigError(
                 f"A rescale is not finished: the new partitions of {', '.join(growth.topics)} are "
                 "not read yet, so a bounded run would close windows without their records. No "
@@ -213,7 +216,7 @@ class Runtime(Parts):
                 "rescale first. See app/docs/rescaling.md."
             )
         self.clients.admin.counts = growth.counts
-        if self.is_settling:
+        if self.context.is_settling:
             log.warning(
                 LogEvent.PARTITIONS_SETTLING,
                 topics={name: [at.before, at.count] for name, at in growth.topics.items()},
@@ -227,26 +230,26 @@ class Runtime(Parts):
         """Add the names of this app and worker to all later log lines."""
         bind_process(
             app=self.app.conf.id,
-            worker_id=self.settings.worker_id or "-",
-            incarnation=self.incarnation,
+            worker_id=self.context.settings.worker_id or "-",
+            incarnation=self.context.incarnation,
         )
 
     def stopping(self) -> None:
         """Mark the worker as stopping; further calls do nothing."""
-        if not self.is_stopping:
-            self.is_stopping = True
-            self.show(WorkerState.STOPPING)
+        if not self.context.is_stopping:
+            self.context.is_stopping = True
+            self.context.show(WorkerState.STOPPING)
             self.inflow.calls.cancel(self.membership.assigned)
             log.info(LogEvent.WORKER_STOPPING, partitions=len(self.membership.assigned))
 
     def _serve(self) -> None:
         """Start the HTTP server for the status page, metrics and probes, unless it is disabled."""
-        address = self.settings.http_address
+        address = self.context.settings.http_address
         if address is None:
             return
-        explicit = self.settings.is_explicit("http")
+        explicit = self.context.settings.is_explicit("http")
         origin = AddressOrigin.EXPLICIT if explicit else AddressOrigin.DEFAULT
-        settings = self.settings
+        settings = self.context.settings
         protection = Protection.of(
             token=settings.http_token,
             token_file=settings.http_token_file,
@@ -265,16 +268,16 @@ class Runtime(Parts):
         self._http = HttpServer(
             HttpAddress(address.host, address.port, origin),
             Served(
-                self.metrics,
-                self.health,
-                self.board,
+                self.context.metrics,
+                self.context.health,
+                self.context.board,
                 Answering(loop := asyncio.get_running_loop(), self.queries.take),
                 lambda: asyncio.run_coroutine_threadsafe(self._measure_read(), loop),
             ),
             protection,
         )
         self._http.start()
-        self.http_url = settings.http_advertised or self._http.url_for_others
+        self.context.http_url = settings.http_advertised or self._http.url_for_others
         if protection.rows_token:
             self.queries.workers = Workers(protection.rows_token, settings.http_tls_ca)
 
@@ -287,7 +290,9 @@ class Runtime(Parts):
     async def declare_topics(self) -> None:
         """Create the missing topics that are known before the subscription, concurrently."""
         declarations = self.declarations
-        changelogs = {source.changelog_topic_name: source for source in self.sources()}
+        changelogs = {
+            source.changelog_topic_name: source for source in self.state_registry.sources()
+        }
         for name in sorted(changelogs.keys() & declarations.existing):
             # If one does not fit, the worker stops before it has created anything.
             await changelogs[name].changelog_topic.maybe_declare()
@@ -296,7 +301,7 @@ class Runtime(Parts):
             await concurrently(*[s.changelog_topic.maybe_declare() for s in changelogs.values()])
             await self.stores.identify()
 
-        declarations.plans[self.dead_letter_topic] = DEAD_LETTERS
+        declarations.plans[self.context.dead_letter_topic] = DEAD_LETTERS
         if self.app.conf.topic_allow_declare:
             await concurrently(
                 *map(declarations.declare_own, self._leader_topics),
@@ -325,12 +330,12 @@ class Runtime(Parts):
             names = [name for name in names if name not in unread]
         await declarations.require(names)
         if self.failures.policy.writes_letters or self.outbox_sinks.writes_letters:
-            await declarations.require_dead_letters(self.dead_letter_topic)
+            await declarations.require_dead_letters(self.context.dead_letter_topic)
         for name in names:
-            self.partition_counts[name] = self.declarations.partition_counts[name]
-            self.metrics.update(catalogue.RECORD_FAILURES, 0, name)
-            self.metrics.update(catalogue.DEAD_LETTERS, 0, name)
-        self.inflow.waits.check_counts(self.partition_counts)
+            self.context.partition_counts[name] = self.declarations.partition_counts[name]
+            self.context.metrics.update(catalogue.RECORD_FAILURES, 0, name)
+            self.context.metrics.update(catalogue.DEAD_LETTERS, 0, name)
+        self.inflow.waits.check_counts(self.context.partition_counts)
         outboxes = await self.outbox_sinks.declare()
         await self.positions.declare()
         await self.topic_watch.begin(names, outboxes)
@@ -346,9 +351,9 @@ class Runtime(Parts):
         """Watch the threads, and do what is due; called about once a second."""
         poll, now_s = self.inflow.poll, env.monotonic()
         if poll is not None and poll.heartbeat_age_s < POLL_ALIVE_S:
-            self.health.beat(Heartbeat.POLL)
+            self.context.health.beat(Heartbeat.POLL)
         self.clients.serve()
-        self.health.disconnected(self.membership.outage)
+        self.context.health.disconnected(self.membership.outage)
         self.topic_watch.measure(now_s)  # also while idle: it notices paused agents
         seen = self.inbox.machine.commit_epoch, self.membership.assigned
         if self.epochs.is_idle() and seen == self._seen and now_s - self._looked_s < _IDLE_S:
@@ -372,13 +377,13 @@ class Runtime(Parts):
     def measure(self) -> None:
         """Update gauges and the status page."""
         self._measured_s = env.monotonic()
-        update, poll = self.metrics.update, self.inflow.poll
+        update, poll = self.context.metrics.update, self.inflow.poll
         if poll is not None:
             update(catalogue.POLL_INTERVAL, poll.heartbeat_age_s)
             update(catalogue.RECORDS_IN_FLIGHT, poll.flight.records)
             update(catalogue.IN_FLIGHT_BYTES, poll.flight.size_bytes)
         self.epochs.two_phase.measure()
-        tasks = self.health.tasks_by_state()
+        tasks = self.context.health.tasks_by_state()
         for state in TaskState:
             update(catalogue.TASKS, tasks[state], catalogue.ACTIVE_ROLE, state)
         self.tasks.measure()
@@ -407,7 +412,7 @@ class Runtime(Parts):
         done = {
             partition: offset
             for partition, offset in self.inbox.machine.committed_offsets.items()
-            if partition.topic in self.repartition_topics and offset > 0
+            if partition.topic in self.context.repartition_topics and offset > 0
         }
         if done:
             task = asyncio.ensure_future(self.moments.delete_read(done))
@@ -421,7 +426,7 @@ class Runtime(Parts):
         if self.inbox.is_running:
             await self.inbox.end()
         await self.inflow.calls.stop()
-        self.schemas.close()
+        self.context.schemas.close()
         await self.replicas.stop()
         await self.outbox_sinks.stop()
         await self.tasks.close_all()
@@ -429,13 +434,15 @@ class Runtime(Parts):
         if self.ledger.records is not None:
             await self.ledger.records.stop(COORDINATOR_STOP_S)
         await self.clients.stop()
-        if self.ended is not None:
+        if self.context.ended is not None:
             self.stores.lives.release()
         elif self.inbox.stopped.is_set():
             self.stores.lives.end()
         self.stores.lasting_name.release()
-        self.metrics.statistics.forget("consumer")
-        if self._http is not None and self.ended is None:  # else it says why, with the process
+        self.context.metrics.statistics.forget("consumer")
+        if (
+            self._http is not None and self.context.ended is None
+        ):  # else it says why, with the process
             self._http.stop()
         if self.inbox.is_running:
             log.info(LogEvent.WORKER_STOPPED)

@@ -50,12 +50,14 @@ class StandstillWatch:
     def check(self, now_s: float) -> None:
         """Update health and metric, and end a hopeless worker; called about once a second."""
         runtime = self._runtime
-        settings = runtime.settings
+        settings = runtime.context.settings
         bound_s = patience_s(settings.record_bound_s, settings.retries_max)
         stands = self._standstill.look(now_s, self._waiting(), bound_s)
         why = "" if stands is None else self._why(stands)
-        runtime.health.stands(why or runtime.inflow.schemas.why)
-        runtime.metrics.update(catalogue.STANDSTILL, 0.0 if stands is None else stands.stood_s)
+        runtime.context.health.stands(why or runtime.inflow.schemas.why)
+        runtime.context.metrics.update(
+            catalogue.STANDSTILL, 0.0 if stands is None else stands.stood_s
+        )
         if stands is not None and not self._is_told:
             log.error(
                 LogEvent.STANDS_STILL,
@@ -71,11 +73,11 @@ class StandstillWatch:
         """Return all waiting work with its progress and the reason for waiting."""
         runtime = self._runtime
         inflow = runtime.inflow
-        if inflow.poll is None or runtime.is_stopping:
+        if inflow.poll is None or runtime.context.is_stopping:
             return {}
-        if failure := runtime.health.authentication_failure():
-            runtime.trouble.note(Unreachable(failure))
-        error = self._runtime.trouble.last()
+        if failure := runtime.context.health.authentication_failure():
+            runtime.context.trouble.note(Unreachable(failure))
+        error = self._runtime.context.trouble.last()
         reason = (
             WaitsFor.PATIENCE if isinstance(error, (Unreachable, Pending)) else WaitsFor.UNKNOWN
         )
@@ -128,13 +130,13 @@ class StandstillWatch:
         is_behind = (known.lag or (0, 0.0))[0] > 0 or known.reached > committed
         return (
             is_behind
-            and self._runtime.succession.may_go_on(known.partition, committed)
+            and self._runtime.context.succession.may_go_on(known.partition, committed)
             and bool(self._runtime.inflow.cursors(known.partition))
         )
 
     def _reason_of(self, known: Input, at: int, reason: WaitsFor) -> WaitsFor:
         policy = self._runtime.failures.policy
-        is_tried_often = self._runtime.settings.retries_max > TRIES_MAX or any(
+        is_tried_often = self._runtime.context.settings.retries_max > TRIES_MAX or any(
             policy.options_of(agent).retries_max >= WITHOUT_END for _, agent in known.failed
         )
         if known.is_refused or (is_tried_often and known.retry is not None):
@@ -156,7 +158,7 @@ class StandstillWatch:
                 else f"has unprocessed input and has been at offset {at}"
             )
             what = f"{what.topic}[{what.number}] {place}"
-        error = self._runtime.trouble.last()
+        error = self._runtime.context.trouble.last()
         said = error if isinstance(error, OnceflowError) else error and text_of(error).reason
         cause = "no error was reported" if error is None else f"last error: {said}"
         held = self._runtime.epochs.holding.partitions
@@ -169,16 +171,16 @@ class StandstillWatch:
         runtime = self._runtime
         try:
             await runtime.clients.admin.end_offsets(
-                runtime.membership.assigned or runtime.subscribed
+                runtime.membership.assigned or runtime.context.subscribed
             )
         except Unreachable as error:
-            runtime.trouble.note(error)
+            runtime.context.trouble.note(error)
             self._standstill.excuse()
             self._leaving = None
             return
         except OnceflowError as error:
             why = f"{why}; fetching the end offsets of the input failed: {error}"
-        runtime.fail(
+        runtime.context.fail(
             StandsStill(
                 f"{why}. The brokers are reachable, so a restart may help, and this worker is "
                 "exiting. No data is lost. Restart the worker (a supervisor does so "

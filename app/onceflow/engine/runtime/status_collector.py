@@ -130,11 +130,11 @@ class StatusCollector(EndsWithEpoch):
     def identify(self) -> None:
         """Publish the worker's identity early: people need it most if the worker cannot start."""
         runtime = self._runtime
-        runtime.board.identify(
+        runtime.context.board.identify(
             Identity(
                 app=runtime.app.conf.id,
-                worker_id=runtime.settings.worker_id or "",
-                incarnation=runtime.incarnation,
+                worker_id=runtime.context.settings.worker_id or "",
+                incarnation=runtime.context.incarnation,
                 host=env.hostname(),
                 pid=os.getpid(),
                 brokers=runtime.clients.config.bootstrap_servers,
@@ -146,22 +146,22 @@ class StatusCollector(EndsWithEpoch):
 
     def apply_role(self) -> None:
         """Show the role of this version in the health checks, on the page and as a metric."""
-        runtime, role = self._runtime, self._runtime.succession.role
-        runtime.health.role(role)
-        first_version = (runtime.app.conf.id, *runtime.succession.ancestors)[-1]
+        runtime, role = self._runtime, self._runtime.context.succession.role
+        runtime.context.health.role(role)
+        first_version = (runtime.app.conf.id, *runtime.context.succession.ancestors)[-1]
         labels = {"role": ROLE_NAMES[role.stage], "lineage": first_version, "other": role.other}
-        runtime.metrics.update(catalogue.UPGRADE_ROLE, 1, *labels.values())
+        runtime.context.metrics.update(catalogue.UPGRADE_ROLE, 1, *labels.values())
         if self._role_labels and self._role_labels != labels:
-            runtime.metrics.forget(**self._role_labels)
+            runtime.context.metrics.forget(**self._role_labels)
         self._role_labels = labels
 
     def start(self) -> None:
         """Watch the other workers and the group, if the status page is served."""
         runtime = self._runtime
-        if runtime.settings.http_address is None:
+        if runtime.context.settings.http_address is None:
             return
         self._watching.append(asyncio.create_task(self._watch_workers()))
-        options = client_options(runtime.settings, GROUP_LOOK_TRY_S)
+        options = client_options(runtime.context.settings, GROUP_LOOK_TRY_S)
         if options is not None:
             self._watching.append(asyncio.create_task(self._watch_group(options)))
 
@@ -181,11 +181,13 @@ class StatusCollector(EndsWithEpoch):
                 if isinstance(error, ConfigError):  # The brokers lack or deny the request.
                     await asyncio.sleep(REFUSAL_S)
             else:
-                subscribed = runtime.subscribed
+                subscribed = runtime.context.subscribed
                 subscribed = {each for each in subscribed if not each.topic.endswith(LEADER_SUFFIX)}
                 urls = {at.name: at.url for at in self._queries.directory.workers.values()}
                 own = runtime.membership.assigned
-                self.crew = crew_of(group, subscribed, own, runtime.settings.worker_id, urls)
+                self.crew = crew_of(
+                    group, subscribed, own, runtime.context.settings.worker_id, urls
+                )
             await asyncio.sleep(_EVERY_S if self.crew.workers.count else _SOON_S)
 
     async def _watch_group(self, options: ClientOptions) -> None:
@@ -200,29 +202,29 @@ class StatusCollector(EndsWithEpoch):
         """Count what the epoch has sent, and note when its tasks were committed."""
         runtime = self._runtime
         self.aborted(ended)
-        runtime.health.committed()
-        runtime.trouble.has_committed = True
+        runtime.context.health.committed()
+        runtime.context.trouble.has_committed = True
         for task in runtime.tasks.open:
-            runtime.metrics.update(catalogue.LAST_COMMIT, wall_ms() / 1000, task_name(task))
+            runtime.context.metrics.update(catalogue.LAST_COMMIT, wall_ms() / 1000, task_name(task))
 
     def aborted(self, ended: EpochEnded) -> None:
         """Count what the epoch has sent."""
         del ended
         for topic, records in self._runtime.sender.take_produced():
-            self._runtime.metrics.update(catalogue.RECORDS_PRODUCED, records, topic)
+            self._runtime.context.metrics.update(catalogue.RECORDS_PRODUCED, records, topic)
             self._runtime.produced.add(topic)
 
     def sample(self) -> None:
         """Add the number of records that wait to the trend."""
         lags = [lag for _, lag in self._lags()]
         known = [each[0] for each in lags if each is not None]
-        self._runtime.board.sample(sum(known), len(lags) - len(known))
+        self._runtime.context.board.sample(sum(known), len(lags) - len(known))
 
     def measure(self) -> None:
         runtime = self._runtime
         rows = sorted(self._partitions(), key=_worst_first)
-        runtime.board.draw(diagram_of(runtime))
-        runtime.board.publish(
+        runtime.context.board.draw(diagram_of(runtime))
+        runtime.context.board.publish(
             WorkerFacts(
                 partitions=first_of(rows, PAGE_PARTITIONS_MAX),
                 held_partitions=sum(
@@ -256,7 +258,7 @@ class StatusCollector(EndsWithEpoch):
         committed, inputs = runtime.inbox.machine.committed_offsets, runtime.inflow.inputs
         for partition in runtime.membership.assigned:
             # Else it is just subscribed, or the leader topic.
-            if partition.topic in runtime.partition_counts and not partition.topic.endswith(
+            if partition.topic in runtime.context.partition_counts and not partition.topic.endswith(
                 LEADER_SUFFIX
             ):
                 known = inputs.get(partition) or Input(partition)
@@ -265,11 +267,11 @@ class StatusCollector(EndsWithEpoch):
     def _partitions(self) -> Iterator[PartitionRow]:
         runtime = self._runtime
         committed = runtime.inbox.machine.committed_offsets
-        states = runtime.health.task_states()
+        states = runtime.context.health.task_states()
         clocks = {shown.partition: shown for shown in runtime.tasks.clocks.shown()}
         for known, waits in self._lags():
             partition = known.partition
-            task = TaskId(runtime.partition_counts[partition.topic], partition.number)
+            task = TaskId(runtime.context.partition_counts[partition.topic], partition.number)
             state, why = self._state(known, states.get(task, TaskState.TAKING_OVER))
             at, end = committed.get(partition), known.end_offset
             lag, behind_s = waits or (None, None)
@@ -319,7 +321,7 @@ class StatusCollector(EndsWithEpoch):
         elif at.held_by is HeldBy.CALLS:
             why = "its next record is waiting for an async I/O call (ahead=)"
         elif at.held_by is HeldBy.OTHER_VERSION:
-            role = self._runtime.succession.role
+            role = self._runtime.context.succession.role
             why = (
                 f"blue/green upgrade with {role.other}: this version is {_ROLES[role.stage]} "
                 f"(role '{role.stage}')"
@@ -329,7 +331,7 @@ class StatusCollector(EndsWithEpoch):
     def _event_time_s(self, partition: Partition, task: TaskId) -> float | None:
         """Return the latest event time in the task's windows, or else in the partition."""
         seen_s: list[float] = []
-        for source in self._runtime.sources():
+        for source in self._runtime.state_registry.sources():
             part = source.parts.get(task.number)
             if source.partition_count == task.partition_count and part is not None:
                 seen_s.append(part.event_time_s or 0.0)
@@ -341,10 +343,10 @@ class StatusCollector(EndsWithEpoch):
     def _own_in_doubt(self) -> Iterator[InDoubtRow]:
         runtime, now_s = self._runtime, env.monotonic()
         for number, begun_s in sorted(runtime.epochs.two_phase.in_doubt.items()):
-            shown_id = f"{number}@{runtime.incarnation}"
+            shown_id = f"{number}@{runtime.context.incarnation}"
             yield InDoubtRow(
                 id=shown_id,
-                worker=runtime.settings.worker_id or runtime.incarnation,
+                worker=runtime.context.settings.worker_id or runtime.context.incarnation,
                 is_own=True,
                 state="not ended",
                 age_s=round(now_s - begun_s, 3),
@@ -359,12 +361,12 @@ class StatusCollector(EndsWithEpoch):
         from onceflow.coordinator.client import recorded_row  # noqa: PLC0415 - see above
 
         for row in self.group.in_doubt:
-            if row.transaction.incarnation != self._runtime.incarnation:
+            if row.transaction.incarnation != self._runtime.context.incarnation:
                 yield recorded_row(row, wall_ms(), self._reach())
 
     def _reach(self) -> str:
         """Return the command-line options that connect to the coordinator."""
-        settings = self._runtime.settings
+        settings = self._runtime.context.settings
         if settings.coordinator is None:
             return ""
         reach = f"--endpoints {settings.coordinator}"
@@ -377,7 +379,7 @@ class StatusCollector(EndsWithEpoch):
         if records is None or seen is None:
             return None
         return GroupRow(
-            cluster=self._runtime.settings.coordinator_cluster,
+            cluster=self._runtime.context.settings.coordinator_cluster,
             is_connected=records.is_connected,
             waiting=records.waiting,
             lost=records.dropped + records.refused,

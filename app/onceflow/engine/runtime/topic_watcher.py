@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 from onceflow.decisions.topic_identity import KnownTopic
 from onceflow.engine.clients.concurrency import concurrently
 from onceflow.engine.clients.context import Context
-from onceflow.engine.clients.key_quoting import key_forms_of
 from onceflow.engine.delivery.outbox_sinks import check_config
 from onceflow.engine.stores.store_manager import check_changelogs
 from onceflow.engine.stores.topic_id_check import Pins
@@ -28,10 +27,12 @@ from onceflow.limits import ADMIN_AGAIN_S, TOPICS_LAST_LOOK_S, TOPICS_LOOK_S
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.engine.clients.key_quoting import KeyForms
     from onceflow.engine.clients.offset_backup import Positions
     from onceflow.engine.runtime.app_id_conflict import OtherPrograms
     from onceflow.engine.runtime.query_proof_partition import Witnesses
     from onceflow.engine.stores.store_manager import Stores
+    from onceflow.engine.tables.state_registry import StateRegistry
     from onceflow.kafka.admin import TopicDescription
 
 _Configs = Mapping[str, Mapping[str, str]]
@@ -44,24 +45,30 @@ have heard of them."""
 class TopicWatch:
     """Looks at the topics that a worker reads, and at those of the application itself."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - one argument per collaborator
         self,
+        *,
         context: Context,
+        state_registry: StateRegistry,
         clients: Clients,
         positions: Positions,
         stores: Stores,
         other_programs: OtherPrograms,
         witnesses: Witnesses,
+        key_forms: KeyForms,
         pause: Callable[[frozenset[str]], None],
+        on_changelog_configs: Callable[[_Configs], None],
     ) -> None:
         self._context = context
+        self._state_registry = state_registry
         self._clients = clients
         self._positions = positions
         self._stores = stores
         self._other_programs = other_programs
         self._witnesses = witnesses
+        self._key_forms = key_forms
         self._pause = pause
-        self.on_changelog_configs: Callable[[_Configs], None] = lambda _: None
+        self.on_changelog_configs = on_changelog_configs
         """Called at each look, with the settings of the changelogs."""
         self._pins: Pins | None = None
         self._read: set[str] = set()
@@ -81,7 +88,7 @@ class TopicWatch:
 
     @property
     def _changelogs(self) -> set[str]:
-        return {str(source.changelog_topic_name) for source in self._context.sources()}
+        return {str(source.changelog_topic_name) for source in self._state_registry.sources()}
 
     async def look(self, cluster_id: str = "") -> None:
         """Compare all topics with what they were, and the cluster if its id is given."""
@@ -104,7 +111,7 @@ class TopicWatch:
         pins.check(cluster_id, topics, None if growth is None else growth.settled)
         self._positions.topics = {
             name: KnownTopic(found[name].topic_id, found[name].partition_count)
-            for name in self._read | changelogs_of(self._context)
+            for name in self._read | changelogs_of(self._state_registry)
         }
         for name in own:
             self._check_positions(found[name])
@@ -116,7 +123,7 @@ class TopicWatch:
             if (await self._clients.admin.end_offsets([notes]))[notes] > positions.end:
                 await positions.read_ended_notes()
             self._pause(positions.paused)
-            key_forms_of(self._context.app).look(positions.seen)
+            self._key_forms.look(positions.seen)
 
     async def _found(self, names: set[str]) -> dict[str, TopicDescription]:
         """Describe topics that have to exist."""
@@ -169,7 +176,7 @@ class TopicWatch:
             return
         self._configs = configs
         servers = self._clients.config.bootstrap_servers
-        check_changelogs(self._context.sources(), configs, servers)
+        check_changelogs(self._state_registry.sources(), configs, servers)
         for name in sorted(self._outboxes):
             check_config(name, {**configs[name]})
         for name in sorted(between):

@@ -240,7 +240,7 @@ def topology_of(runtime: Parts) -> Topology:
 
 def stream_topics(runtime: Parts, agent: Any) -> dict[str, int | None]:
     """Return the topics of an agent's ``group_by`` calls, with their declared partition counts."""
-    app_id = f"{runtime.app.conf.id}-" if runtime.has_twin else ""
+    app_id = f"{runtime.app.conf.id}-" if runtime.context.has_twin else ""
     return {
         ("" if agent.channel.has_prefix else f"{app_id}{agent.name}-")
         + f"{source}-{grouping.name}{REPARTITION_SUFFIX}": grouping.partitions
@@ -258,7 +258,7 @@ class _Collector:
     def __init__(self, runtime: Parts) -> None:
         self._runtime = runtime
         self._app: Any = runtime.app
-        self._sources = runtime.sources()
+        self._sources = runtime.state_registry.sources()
         self._roles: dict[str, set[TopicRole]] = {}
         self._plans: dict[str, TopicPlan] = {}
         self._edges: set[Edge] = set()
@@ -271,17 +271,17 @@ class _Collector:
         tables = [self._table(source) for source in self._sources]
         agents = [self._agent(agent) for agent in self._app.agents.values()]
         self._outboxes()
-        dead_letters = self._runtime.dead_letter_topic
+        dead_letters = self._runtime.context.dead_letter_topic
         self._topic(dead_letters, TopicRole.DEAD_LETTER, DEAD_LETTERS)
         self._topic(self._runtime.positions.topic, TopicRole.POSITIONS, POSITIONS_PLAN)
-        if keep_ms := self._runtime.settings.keep_past_ms:
+        if keep_ms := self._runtime.context.settings.keep_past_ms:
             self._topic(self._runtime.moments.topic, TopicRole.MOMENTS, moments_plan(keep_ms))
         if not self._app.conf.topic_disable_leader:
             leader_topic = f"{self._app.conf.id}{LEADER_SUFFIX}"
             self._topic(leader_topic, TopicRole.LEADER, TopicPlan(1, None, {}, is_internal=True))
-        for name in self._runtime.repartition_topics:
+        for name in self._runtime.context.repartition_topics:
             self._topic(name, TopicRole.REPARTITION)
-        for join in self._runtime.table_joins:
+        for join in self._runtime.state_registry.table_joins:
             for table in (join.left, join.right):
                 self._edges.add(Edge(f"table:{table.name}", f"topic:{join.pairs}", EdgeKind.SENDS))
         for name, plan in self._runtime.declarations.plans.items():
@@ -295,7 +295,7 @@ class _Collector:
             tuple(self._sinks[name] for name in sorted(self._sinks)),
             tuple(sorted(self._edges)),
             tuple(self._notes),
-            tuple(sorted(self._runtime.joins)),
+            tuple(sorted(self._runtime.context.joins)),
         )
 
     def _topic(self, name: str, role: TopicRole, plan: TopicPlan | None = None) -> str:
@@ -307,7 +307,7 @@ class _Collector:
     def _node(self, name: str) -> TopicNode:
         plan = self._plans.get(name) or self._runtime.declarations.plans.get(name)
         roles, config = self._roles[name], dict(plan.config) if plan else {}
-        keep_ms = self._runtime.settings.keep_past_ms
+        keep_ms = self._runtime.context.settings.keep_past_ms
         if (
             keep_ms
             and TopicRole.CHANGELOG in roles
@@ -326,7 +326,7 @@ class _Collector:
         changelog = str(source.changelog_topic_name)
         end = self._topic(changelog, TopicRole.CHANGELOG)
         self._edges.add(Edge(f"table:{source.name}", end, EdgeKind.LOGS))
-        is_aggregate = source in self._runtime.aggregates
+        is_aggregate = source in self._runtime.state_registry.aggregates
         for name in self._runtime.graph.sent_by(source):
             start = f"table:{source.name}"
             self._edges.add(Edge(start, self._topic(name, TopicRole.OUTPUT), EdgeKind.SENDS))
@@ -360,7 +360,7 @@ class _Collector:
         return AgentNode(
             str(agent.name),
             int(agent.concurrency or 1),
-            (agent.policy or self._runtime.settings.on_error).value,
+            (agent.policy or self._runtime.context.settings.on_error).value,
         )
 
     def _repartitions(self, node: str, agent: Any) -> None:
@@ -421,7 +421,8 @@ async def warn_of_left(runtime: Parts) -> None:
     others = {
         partition
         for partition in await clients.admin.partitions()
-        if partition.topic not in runtime.partition_counts and is_within(partition.topic, own)
+        if partition.topic not in runtime.context.partition_counts
+        and is_within(partition.topic, own)
     }
     if not others:
         return
@@ -486,7 +487,7 @@ def standing_still(runtime: Parts, impossible: Mapping[str, NameRefused]) -> fro
             if edge.kind is EdgeKind.READS and edge.end in users
         )
         is_for_agents = all(user.startswith("agent:") for user in users)
-        if not is_for_agents or topics & runtime.followed:
+        if not is_for_agents or topics & runtime.state_registry.followed:
             raise error
         log.error(
             LogEvent.TOPIC_MISSING,

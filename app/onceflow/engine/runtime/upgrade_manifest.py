@@ -26,6 +26,7 @@ from onceflow.state.restore import KeyLayout
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import Context
+    from onceflow.engine.tables.state_registry import StateRegistry
     from onceflow.engine.topology.dataflow_graph import Graph
 
 _KINDS: Final = {
@@ -44,12 +45,12 @@ _FORMS: Final[tuple[tuple[type | tuple[type, ...], str], ...]] = (
 )
 
 
-def definitions_of(context: Context) -> dict[str, TableDefinition]:
+def definitions_of(context: Context, state: StateRegistry) -> dict[str, TableDefinition]:
     """Return the definitions of all tables and aggregates, by name."""
-    owners = _owners(context)
+    owners = _owners(context, state)
     terms = {join.name: f"{join.how} by {join.by}" for join in context.joins}
     found: dict[str, TableDefinition] = {}
-    for source in context.sources():
+    for source in state.sources():
         name, owner = str(source.name), owners.get(source.name, "")
         if isinstance(source, WindowedAggregate):
             traits = _aggregate_traits(source)
@@ -62,21 +63,23 @@ def definitions_of(context: Context) -> dict[str, TableDefinition]:
     return found
 
 
-def with_internal_tables(renamed: Mapping[str, str], context: Context) -> dict[str, str]:
+def with_internal_tables(
+    renamed: Mapping[str, str], context: Context, state: StateRegistry
+) -> dict[str, str]:
     """Add to the setting ``renamed`` the internal tables that are named after its entries."""
     internal = {
         name: renamed[owner] + name.removeprefix(owner)
-        for name, owner in _owners(context).items()
+        for name, owner in _owners(context, state).items()
         if owner in renamed and name.startswith(owner)
     }
     return internal | {**renamed}
 
 
-def _owners(context: Context) -> dict[str, str]:
+def _owners(context: Context, state: StateRegistry) -> dict[str, str]:
     """Return the join or table that each internal table belongs to."""
     owners = {name: join.name for join in context.joins for name in _named("table", join.parts)}
-    indexed = [table for table in context.tables() if table.key_index_table is not None]
-    return owners | {table.key_index_table.name: table.name for table in indexed}
+    indexes = ((table.key_index_table, table) for table in state.tables())
+    return owners | {index.name: table.name for index, table in indexes if index is not None}
 
 
 def _named(kind: str, nodes: Iterable[str]) -> frozenset[str]:
@@ -157,16 +160,16 @@ def _aggregate_traits(aggregate: WindowedAggregate) -> dict[str, str]:
     return {"kind": "aggregate", **sizes, **traits}
 
 
-def processors_of(context: Context, graph: Graph) -> list[Processor]:
+def processors_of(context: Context, state: StateRegistry, graph: Graph) -> list[Processor]:
     """Return the agents, callbacks and joins of an application."""
-    owners = _owners(context)
+    owners = _owners(context, state)
     agents: Mapping[str, Any] = context.app.agents
-    found = [_agent(name, agent, context, graph) for name, agent in agents.items()]
-    found += _callbacks(context, graph)
-    names = frozenset(str(source.name) for source in context.sources())
+    found = [_agent(name, agent, state, graph) for name, agent in agents.items()]
+    found += _callbacks(state, graph)
+    names = frozenset(str(source.name) for source in state.sources())
     for join in context.joins:
-        state = (_named("table", join.parts) & names) | _named("table", (*join.left, *join.right))
-        found.append(Processor(sends=_named("topic", join.parts), uses=state, driven_by=state))
+        used = (_named("table", join.parts) & names) | _named("table", (*join.left, *join.right))
+        found.append(Processor(sends=_named("topic", join.parts), uses=used, driven_by=used))
 
     def with_parts(tables: frozenset[str]) -> frozenset[str]:
         whole = {owners.get(name, name) for name in tables}
@@ -175,8 +178,8 @@ def processors_of(context: Context, graph: Graph) -> list[Processor]:
     return [each._replace(uses=with_parts(each.uses)) for each in found]
 
 
-def _agent(name: str, agent: Any, context: Context, graph: Graph) -> Processor:
-    named, sources = graph.connections(agent), context.sources()
+def _agent(name: str, agent: Any, state: StateRegistry, graph: Graph) -> Processor:
+    named, sources = graph.connections(agent), state.sources()
     reached = [] if is_ours(agent.fun) else graph.reached[name]
     used = {id(each) for each in (*named.tables, *(sources if reached is None else reached))}
     sends = frozenset(named.sends) | _topics_of(reached or ())
@@ -196,13 +199,13 @@ def _agent(name: str, agent: Any, context: Context, graph: Graph) -> Processor:
     )
 
 
-def _callbacks(context: Context, graph: Graph) -> Iterator[Processor]:
+def _callbacks(state: StateRegistry, graph: Graph) -> Iterator[Processor]:
     """Yield what tables and aggregates emit by themselves: results, and late records."""
-    for source in context.sources():
+    for source in state.sources():
         own, used, reached = frozenset({str(source.name)}), list[Any](), list[Any]()
         if isinstance(source, StoredTable) and not is_ours(source.callback_function):
             used = graph.used_by_callback(source)
-            reached = reached_by(source.callback_function, context.sources()) or []
+            reached = reached_by(source.callback_function, state.sources()) or []
         sends = frozenset(graph.sent_by(source)) | _topics_of(reached)
         if used or sends:
             uses = own | {str(table.name) for table in used}

@@ -35,8 +35,8 @@ class OtherVersion:
     def __init__(self, parts: Parts, planner: StandbyPlanner) -> None:
         self._parts = parts
         self._planner = planner
-        self._succession = parts.succession
-        self._left_out = LeftOutRecords(parts.clients, parts.succession)
+        self._succession = parts.context.succession
+        self._left_out = LeftOutRecords(parts.clients, parts.context.succession)
         self._positions: Positions | None = None
         self._offsets: CommittedOffsets | None = None
         self._pending: _PendingLimits | None = None
@@ -92,8 +92,8 @@ class OtherVersion:
     async def _committed(self, other: str) -> dict[Partition, Committed]:
         """Return the other version's offsets in all partitions of the topics that both read."""
         parts = self._parts
-        names = parts.partition_counts.keys() - parts.repartition_topics
-        asked = [partition for partition in parts.subscribed if partition.topic in names]
+        names = parts.context.partition_counts.keys() - parts.context.repartition_topics
+        asked = [partition for partition in parts.context.subscribed if partition.topic in names]
         if self._offsets is None:
             self._offsets = parts.clients.makers.offsets(parts.clients.config)
         found = await self._offsets.committed(other, sorted(asked), Stability.LATEST, OFFSETS_S_MAX)
@@ -129,7 +129,9 @@ class OtherVersion:
     def _shared_sources(self) -> list[Partition]:
         """Return the sources of the carried entries that this worker's agents can read."""
         plan, tasks = self._succession.plan, self._parts.tasks.open
-        global_tables = {table.name for table in self._parts.tables() if table.is_global}
+        global_tables = {
+            table.name for table in self._parts.state_registry.tables() if table.is_global
+        }
         return [
             Partition(table.source_changelog, number)
             for name, table in plan.carried.items()

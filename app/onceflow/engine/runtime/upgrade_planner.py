@@ -31,14 +31,22 @@ from onceflow.settings import SilentCalls
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import Context
     from onceflow.engine.clients.topic_creation import Declarations
+    from onceflow.engine.tables.state_registry import StateRegistry
     from onceflow.engine.topology.dataflow_graph import Graph
 
 
 class StandbyPlanner:
     """Writes `Succession.manifest`, and everything in `Succession` that follows from the plan."""
 
-    def __init__(self, context: Context, graph: Graph, declarations: Declarations) -> None:
+    def __init__(
+        self,
+        context: Context,
+        state_registry: StateRegistry,
+        graph: Graph,
+        declarations: Declarations,
+    ) -> None:
         self._context = context
+        self._state_registry = state_registry
         self._graph = graph
         self._declarations = declarations
         self._succession = context.succession
@@ -49,7 +57,7 @@ class StandbyPlanner:
 
     @cached_property
     def _processors(self) -> list[Processor]:
-        return processors_of(self._context, self._graph)
+        return processors_of(self._context, self._state_registry, self._graph)
 
     def begin(self, role: Role, notes: Notes, predecessor_notes: Notes | None) -> None:
         """Decide how this version treats the state of its predecessor.
@@ -92,7 +100,7 @@ class StandbyPlanner:
 
     def _check_changelogs(self, other: str, notes: Notes) -> None:
         """Reject ``changelog_topic=`` if the other version keeps its state in the same topic."""
-        own = {str(source.changelog_topic_name) for source in self._context.sources()}
+        own = {str(source.changelog_topic_name) for source in self._state_registry.sources()}
         if shared := sorted(own & known_topics(notes).keys()):
             raise ConfigError(
                 f"{self._app_id} would write changelog records to {', '.join(shared)}, which "
@@ -112,7 +120,10 @@ class StandbyPlanner:
 
     def _checked_rebuild(self) -> tuple[str, ...]:
         """Return the setting ``rebuild``, with the owner in place of an internal table."""
-        tables, rebuild = definitions_of(self._context), self._context.settings.rebuild
+        tables, rebuild = (
+            definitions_of(self._context, self._state_registry),
+            self._context.settings.rebuild,
+        )
         if unknown := sorted(set(rebuild) - tables.keys()):
             known = sorted({table.owner or name for name, table in tables.items()})
             raise ConfigError(
@@ -146,7 +157,7 @@ class StandbyPlanner:
         outboxes, _ = sinks_by_name(context.app, lambda agent: agent.outbox_sinks)
         self._succession.manifest = replace(
             self._succession.manifest,
-            tables=definitions_of(context),
+            tables=definitions_of(context, self._state_registry),
             repartition_counts=counts,
             agents=tuple(sorted(context.app.agents)),
             repartition_topics=tuple(sorted(context.repartition_topics)),
@@ -205,7 +216,9 @@ class StandbyPlanner:
         if role.stage is Stage.FINISHES:
             succession.between, succession.own = between, internal
             return
-        timed = frozenset(str(each.name) for each in context.sources() if each.follows_clock)
+        timed = frozenset(
+            str(each.name) for each in self._state_registry.sources() if each.follows_clock
+        )
         added, external = topics - internal, topics - between - written_by_other
         flow = Dataflow(self._processors, frozenset(shared), internal, added, timed, external)
         pairing, deactivation = self._pairing(role.other, other_notes), deactivation_in(notes)

@@ -17,7 +17,9 @@ from onceflow.errors import ConfigError
 from onceflow.ids import POSITIONS_SUFFIX
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.wiring import Parts
+    from onceflow.engine.clients.context import Context
+    from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.engine.clients.topic_creation import Declarations
 
 
 def base_name(app_id: str) -> str:
@@ -36,32 +38,34 @@ def check_not_retired(app_id: str, notes: Notes) -> None:
         )
 
 
-async def namesakes(parts: Parts) -> list[str]:
+async def namesakes(context: Context, clients: Clients) -> list[str]:
     """Return the other applications whose ids differ only in the version, as far as ACLs allow."""
-    own, topics = str(parts.app.conf.id), set[str]()
+    own, topics = str(context.app.conf.id), set[str]()
     with suppress(ConfigError):
-        topics = {each.topic for each in await parts.clients.admin.partitions()}
+        topics = {each.topic for each in await clients.admin.partitions()}
     ids = {
         each.removesuffix(POSITIONS_SUFFIX) for each in topics if each.endswith(POSITIONS_SUFFIX)
     }
     return sorted(each for each in ids - {own} if base_name(each) == base_name(own))
 
 
-async def settled_notes(parts: Parts, version: str) -> Notes:
+async def settled_notes(clients: Clients, declarations: Declarations, version: str) -> Notes:
     """Return the notes of a version without waiting for open transactions; empty if it has none."""
-    positions = Positions(version, parts.clients, parts.declarations)
-    exists = await parts.clients.admin.topics([positions.topic])
+    positions = Positions(version, clients, declarations)
+    exists = await clients.admin.topics([positions.topic])
     return await positions.read_ended_notes() if exists else {}
 
 
-async def refuse_retired(parts: Parts) -> None:
+async def refuse_retired(context: Context, clients: Clients, declarations: Declarations) -> None:
     """Check an application id that has no offset backup topic against its other versions.
 
     Raises:
         ConfigError: the id is retired; exit 2.
     """
-    for version in sorted({*await namesakes(parts), parts.settings.predecessor} - {""}):
+    for version in sorted(
+        {*await namesakes(context, clients), context.settings.predecessor} - {""}
+    ):
         notes: Notes = {}
         with suppress(ConfigError):  # The ACLs need not cover other applications.
-            notes = await settled_notes(parts, version)
-        check_not_retired(str(parts.app.conf.id), notes)
+            notes = await settled_notes(clients, declarations, version)
+        check_not_retired(str(context.app.conf.id), notes)

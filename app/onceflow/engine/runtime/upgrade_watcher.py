@@ -75,8 +75,10 @@ class SuccessionWatch:
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
-        self._succession = parts.succession
-        self._planner = StandbyPlanner(parts, parts.graph, parts.declarations)
+        self._succession = parts.context.succession
+        self._planner = StandbyPlanner(
+            parts.context, parts.state_registry, parts.graph, parts.declarations
+        )
         self._other = OtherVersion(parts, self._planner)
         self._other_notes: Notes = {}
         self._ends: Mapping[Partition, int] = {}
@@ -94,7 +96,7 @@ class SuccessionWatch:
             Unreachable: Kafka does not answer.
         """
         parts, succession = self._parts, self._succession
-        positions, after = parts.positions, parts.settings.predecessor
+        positions, after = parts.positions, parts.context.settings.predecessor
         topics = [positions.topic, *([positions_topic(after)] if after else [])]
         found = await parts.clients.admin.topics(topics)
         notes: Notes = {}
@@ -106,7 +108,7 @@ class SuccessionWatch:
             # open, and the role is looked up behind it.
             check_not_retired(str(parts.app.conf.id), notes)
         else:
-            await refuse_retired(parts)
+            await refuse_retired(parts.context, parts.clients, parts.declarations)
         role, begun = role_in(notes), begun_in(notes)
         is_first_start = role is ALONE and bool(after)
         if is_first_start:
@@ -120,7 +122,7 @@ class SuccessionWatch:
         if is_first_start:
             parts.key_forms.inherit(other_notes)
         self._planner.begin(role, notes, other_notes if is_successor else None)
-        recall_lineage(parts, notes)
+        recall_lineage(parts.context, notes)
         self._hear(role)
         succession.adopt()
 
@@ -138,7 +140,7 @@ class SuccessionWatch:
 
     def _check_successor(self, after: str, *, has_predecessor: bool) -> None:
         parts = self._parts
-        setting = "upgrade_from=" if parts.settings.upgrade_from else "after="
+        setting = "upgrade_from=" if parts.context.settings.upgrade_from else "after="
         if parts.positions.known_topics:
             raise ConfigError(
                 f"{parts.app.conf.id} has already run on its own, so it cannot start in shadow "
@@ -162,8 +164,8 @@ class SuccessionWatch:
             ConfigError: the application has no table or agent of a name; exit 2.
         """
         app = self._parts.app
-        known = {*app.agents, *[str(each.name) for each in self._parts.sources()]}
-        pairs = filter(None, (self._parts.settings.renamed or "").split(","))
+        known = {*app.agents, *[str(each.name) for each in self._parts.state_registry.sources()]}
+        pairs = filter(None, (self._parts.context.settings.renamed or "").split(","))
         renamed = dict([each.split("=") for each in pairs])
         if unknown := sorted(renamed.keys() - known):
             raise ConfigError(
@@ -171,7 +173,7 @@ class SuccessionWatch:
                 "(renamed=) refers to. No records were processed. Its tables and agents are: "
                 f"{', '.join(sorted(known))}."
             )
-        return with_internal_tables(renamed, self._parts)
+        return with_internal_tables(renamed, self._parts.context, self._parts.state_registry)
 
     async def run(self) -> None:
         """Look again and again; ends with the worker.
@@ -188,9 +190,9 @@ class SuccessionWatch:
             try:
                 await self.look()
             except Pending as pending:
-                self._parts.trouble.note(pending)
+                self._parts.context.trouble.note(pending)
             except OnceflowError as error:
-                self._parts.trouble.note_or_raise(error)
+                self._parts.context.trouble.note_or_raise(error)
 
     async def claiming(self) -> None:
         """Prepare a takeover; no record is read until the role is looked up behind its claim.
@@ -217,8 +219,15 @@ class SuccessionWatch:
         former = succession.begun.after or app_beside(str(parts.app.conf.id))
         if former and not parts.positions.known_topics:
             if succession.is_silent:
-                refuse_wall_timers(parts, former)
-            await refuse_moved_keys(parts, former)
+                refuse_wall_timers(parts.context, parts.state_registry, former)
+            await refuse_moved_keys(
+                parts.context,
+                parts.state_registry,
+                parts.graph,
+                parts.clients,
+                parts.declarations,
+                former,
+            )
         if is_kept:
             parts.inbox.spawn(self._make_sure(self._claims))
 
@@ -237,7 +246,7 @@ class SuccessionWatch:
             try:
                 return await ask()
             except Pending as error:
-                self._parts.trouble.note(error)
+                self._parts.context.trouble.note(error)
 
     async def stop(self) -> None:
         """Look no more: what it asks is about to end."""
@@ -284,7 +293,7 @@ class SuccessionWatch:
         if is_moved:
             notes = await parts.positions.read_notes()
             check_not_retired(str(parts.app.conf.id), notes)
-            recall_lineage(parts, notes)
+            recall_lineage(parts.context, notes)
             role = max(role, role_in(notes), key=lambda each: each.number)
         is_planning = is_assigned and role.stage is not Stage.SPEAKS
         if is_planning and (is_moved or role.stage is not Stage.FINISHES):
@@ -305,7 +314,9 @@ class SuccessionWatch:
 
     async def _internal_ends(self) -> Mapping[Partition, int]:
         """Return the end offsets of the topics that this version reads while it is READY."""
-        fetched = [p for p in self._parts.subscribed if self._succession.is_fetched(p.topic)]
+        fetched = [
+            p for p in self._parts.context.subscribed if self._succession.is_fetched(p.topic)
+        ]
         return await self._parts.clients.admin.end_offsets(sorted(fetched)) if fetched else {}
 
     async def _check_delivery(self) -> None:
@@ -328,7 +339,7 @@ class SuccessionWatch:
                     stages = {own: Stage.SPEAKS, other: Stage.FOLLOWS}
                     await asyncio.to_thread(give_roles, writer, {own: role}, stages)
         except OnceflowError as error:  # another worker of this application does it
-            self._parts.trouble.note(error)
+            self._parts.context.trouble.note(error)
 
     def _hear(self, role: Role) -> None:
         """Go by a role from the next epoch on."""
@@ -352,7 +363,7 @@ class SuccessionWatch:
                 meaning="the version that was active before the cutover is active again, and no "
                 "data is lost or duplicated",
             )
-        if parts.is_guest and parts.ended is None:
+        if parts.context.is_guest and parts.context.ended is None:
             # Views promise what they answer, and nothing of it would happen.
             parts.sender.ended = _silent(parts.app.conf.id, role)
         if is_start:

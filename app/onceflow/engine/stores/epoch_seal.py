@@ -57,8 +57,15 @@ class SealedRows:
 class Sealable(Protocol):
     """State that is sealed with an epoch: `table.Table` and `aggregate.WindowedAggregate`."""
 
-    name: str
-    changelog_topic_name: str
+    @property
+    def name(self) -> str:
+        """The name of the table or aggregate."""
+        ...
+
+    @property
+    def changelog_topic_name(self) -> str:
+        """The name of its changelog topic."""
+        ...
 
     def seal(self) -> dict[int, SealedRows]:
         """Return the changed rows per partition number."""

@@ -19,8 +19,9 @@ from bisect import bisect_left
 from collections.abc import Callable, Container, Iterator
 from concurrent.futures import Executor
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from onceflow.engine.clients.components import components_of
 from onceflow.engine.clients.context import wall_ms
 from onceflow.environment import env
 from onceflow.errors import invariant
@@ -297,7 +298,7 @@ class Replicas:
 
 def replicas_of(app: AppT) -> Replicas:
     """Return the replicas of an app whose broker is ``onceflow://``."""
-    return cast("Any", app).transport.runtime.replicas
+    return components_of(app)[Replicas]
 
 
 _PROGRESS_S = 1.0

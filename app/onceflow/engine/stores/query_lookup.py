@@ -8,9 +8,9 @@ from typing import Any, NamedTuple, Protocol, cast
 
 from faust.types import AppT
 
-from onceflow.engine.clients.context import context_of
+from onceflow.engine.clients.components import components_of
+from onceflow.engine.execution.engine_loop import EngineLoop
 from onceflow.engine.execution.event import current_record
-from onceflow.engine.execution.gate import gate_of
 from onceflow.errors import OutsideRecord
 
 
@@ -62,6 +62,25 @@ class Wanted(NamedTuple):
     at: Any
     after: str
     wait_s: float
+
+
+@dataclass(eq=False)
+class LookupClient:
+    """Runs interactive queries on the engine's event loop, from any thread.
+
+    Attributes:
+        loop: the engine's event loop.
+        look_up: answers a query for a table or aggregate.
+    """
+
+    loop: EngineLoop
+    look_up: Callable[[Lookups, Wanted], Awaitable[Found]]
+
+    async def fetch(self, source: Lookups, wanted: Wanted) -> Found:
+        """Return the rows of a table or aggregate that a query asks for."""
+        if self.loop.is_elsewhere:
+            return await self.loop.run(self.look_up, source, wanted)
+        return await self.look_up(source, wanted)
 
 
 class _Queryable(Protocol):
@@ -143,8 +162,5 @@ class Lookups:
                 f"result. The current transaction was not committed. Use {source.name}[key], or a "
                 "GlobalTable."
             )
-        wanted = Wanted(key, read, window, at, after, wait)
-        look_up, loop = context_of(source.app).look_up, gate_of(source.app).loop
-        if loop.is_elsewhere:
-            return await loop.run(look_up, self, wanted)
-        return await look_up(self, wanted)
+        client = components_of(source.app)[LookupClient]
+        return await client.fetch(self, Wanted(key, read, window, at, after, wait))

@@ -20,12 +20,13 @@ from __future__ import annotations
 import math
 import os
 import shutil
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Protocol
 
+from onceflow.engine.clients.components import components_of
 from onceflow.engine.clients.context import Context, wall_ms
 from onceflow.engine.clients.topic_creation import Declarations, cuts_off, loses_rows
 from onceflow.engine.stores.static_member_id import LastingName
@@ -49,13 +50,34 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 
+class ChangelogOwner(Protocol):
+    """A table or aggregate, whose state is backed by a changelog topic."""
+
+    @property
+    def name(self) -> str:
+        """The name of the table or aggregate."""
+        ...
+
+    @property
+    def changelog_topic_name(self) -> str:
+        """The name of its changelog topic."""
+        ...
+
+
 class Stores:
     """The stores of one application."""
 
-    def __init__(self, context: Context, clients: Clients, declarations: Declarations) -> None:
+    def __init__(
+        self,
+        context: Context,
+        clients: Clients,
+        declarations: Declarations,
+        sources: Callable[[], Sequence[ChangelogOwner]],
+    ) -> None:
         """Open no store yet; ``declarations`` get the settings of the changelogs."""
         self.restored = 0
         self._context = context
+        self._sources = sources
         self._clients = clients
         self._declarations = declarations
         self._budget: MemoryBudget | None = None
@@ -88,7 +110,7 @@ class Stores:
         """
         if self._identity is not None:
             return self._identity
-        sources = self._context.sources()
+        sources = self._sources()
         names = {t.name: t.changelog_topic_name for t in sources}
         admin = self._clients.admin
         topics = await admin.topics(set(names.values()))
@@ -183,7 +205,7 @@ class Stores:
 
 def stores_of(app: AppT) -> Stores:
     """Return the stores of an app whose broker is ``onceflow://``."""
-    return cast("Any", app).transport.runtime.stores
+    return components_of(app)[Stores]
 
 
 DELETE_RETENTION_MS = 86_400_000

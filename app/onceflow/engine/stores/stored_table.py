@@ -32,7 +32,7 @@ from onceflow.engine.execution.event import (
     present_ref,
     refuse_ahead,
 )
-from onceflow.engine.execution.gate import Gate, gate_of
+from onceflow.engine.execution.gate import gate_of
 from onceflow.engine.output.sender import sender_of
 from onceflow.engine.serde.json_codec import is_json
 from onceflow.engine.serde.schema_codec import naming_codec
@@ -358,7 +358,8 @@ class StoredTable(TableMapping):
             )
         super().__init__(app, **options)
         self.parts = {}
-        self.gate: Gate = gate_of(app)
+        self.context, self.gate = context_of(app), gate_of(app)
+        self.sender, self._stores = sender_of(app), stores_of(app)
         self._verified: set[str] = set()
         self._unseen: set[int] = set()
         """The partitions whose keys were not yet compared with those that are stored."""
@@ -372,7 +373,7 @@ class StoredTable(TableMapping):
     def become(self, kind: TableKind) -> None:
         """Make this a table of another kind."""
         self.kind = kind
-        context_of(self.app).has_event_time |= self.follows_clock
+        self.context.has_event_time |= self.follows_clock
 
     def check_declared(self) -> None:
         """Check what can be known only when the whole application is declared."""
@@ -409,7 +410,7 @@ class StoredTable(TableMapping):
         Raises:
             ConfigError: a worker has them open.
         """
-        stores_of(self.app).remove()
+        self._stores.remove()
 
     # -- life cycle: the engine opens, restores and closes; Faust's own hooks have nothing to do --
 
@@ -434,7 +435,7 @@ class StoredTable(TableMapping):
     @property
     def partition_count(self) -> int:
         """Number of partitions of the changelog."""
-        return sender_of(self.app).declarations.partitions(str(self.changelog_topic_name))
+        return self.sender.declarations.partitions(str(self.changelog_topic_name))
 
     def _pairs(self) -> Iterator[tuple[Any, Any]]:
         part = self.part_for_read()
@@ -521,7 +522,7 @@ class StoredTable(TableMapping):
 
         Of a table that follows topics, refuse all writers but its own agent.
         """
-        context, topic = context_of(self.app), record.batch.partition.topic
+        context, topic = self.context, record.batch.partition.topic
         source_count = context.partition_counts[topic]
         if source_count != self.partition_count:
             raise TopologyError(

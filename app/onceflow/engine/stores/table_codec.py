@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from datetime import date, time
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 from uuid import UUID
 
 from faust.exceptions import KeyDecodeError
@@ -21,6 +21,7 @@ from faust.types import ModelT
 from onceflow.columns.json_parsing import read_strictly, write_plain
 from onceflow.columns.model_decoding import has_fields
 from onceflow.columns.type_inspection import alternatives_of, is_named_tuple, types_in
+from onceflow.engine.clients.faust_internals import model_fields
 from onceflow.engine.serde.json_codec import is_json, json_of
 from onceflow.engine.serde.key_codecs import key_decoder
 from onceflow.engine.serde.key_identity import (
@@ -48,6 +49,12 @@ _BYTES = "bytes"
 _BYTES_MARK = spelled(_BYTES)
 
 
+class _ClosesWindows(Protocol):
+    """The part of `StoredTable` that a codec needs beyond Faust's table."""
+
+    def closes_windows(self) -> bool: ...
+
+
 class PlainCodec:
     """Keys and values of a table without windows."""
 
@@ -67,7 +74,7 @@ class PlainCodec:
         self._takes_bytes = self._json_keys and table.key_type in (None, str)
         self._has_bytes = table.key_type is str
         self.marks_keys = table.key_type is None and self._json_keys and self._json_values
-        self._has_callback = cast("Any", table).closes_windows()
+        self._has_callback = cast("_ClosesWindows", table).closes_windows()
         self._decode_key = key_decoder(registry, table.key_type, table.key_serializer)
         self._ambiguous_fields = _ambiguous_fields(table.key_type) if self._json_keys else []
         self._may_round = self._json_keys and _may_round(table.key_type)
@@ -113,7 +120,7 @@ class PlainCodec:
                     self._check_returned(key)
             elif (self._may_round and _becomes_text(key)) or (
                 self._ambiguous_fields
-                and isinstance(key, cast("Any", self._key_type))
+                and isinstance(key, cast("type", self._key_type))
                 and any(_becomes_text(getattr(key, name)) for name in self._ambiguous_fields)
             ):
                 self._check_returned(key)
@@ -202,9 +209,8 @@ def _ambiguous_fields(kind: Any) -> list[str]:
     """Return the fields of a Faust model whose type allows both a text and other values."""
     if not (isinstance(kind, type) and issubclass(kind, ModelT)):
         return []
-    fields: dict[str, Any] = cast("Any", kind)._options.fields or {}  # noqa: SLF001 - Faust's list
     found: list[str] = []
-    for name, annotation in fields.items():
+    for name, annotation in model_fields(kind).items():
         kinds = [each for each in alternatives_of(annotation) if each is not type(None)]
         if Any in kinds or object in kinds or (str in kinds and len(kinds) > 1):
             found.append(name)

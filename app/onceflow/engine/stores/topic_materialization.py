@@ -165,7 +165,11 @@ def let_wait(agent: Any, sources: Iterable[Any], waits: TableWaits) -> None:
     connections = connections_of(agent, sources)
     followers: dict[str, frozenset[str]] = {}
     for table in agent.after:
-        if not isinstance(table, FaustTable) or table.is_global or not cast("Any", table).followed:
+        if (
+            not isinstance(table, FaustTable)
+            or table.is_global
+            or not cast("StoredTable", table).followed
+        ):
             raise ConfigError(
                 f"Agent {agent.name}: after= accepts only tables that follow a topic, but got "
                 f"{table!r}. A GlobalTable is not accepted either, because other workers own some "

@@ -235,13 +235,13 @@ def declared_values(table: str, kind: Any) -> DeclaredValues | None:
 def with_declared_keys(kind: Any, value: Any) -> Any:
     """Return JSON data whose mappings have the keys that a type declares, if the data fits it."""
     if not isinstance(value, dict | list) or kind in (None, dict, list):
-        return cast("Any", value)
+        return value
     text = write_json(value)
     with suppress(ConfigError, *_OF_CLASSES):
         reader = model_reader(kind)
         if reader is not None and read_json(write_json(typed := reader.read(text))) == value:
             return typed
-    return cast("Any", value)
+    return value
 
 
 def presented_row(value: Any) -> bytes:
@@ -268,12 +268,12 @@ def _with_unknown(value: Any, data: Any) -> Any:
             if name in state and name in data
         ]
     elif isinstance(value, dict) and isinstance(data, dict):
-        inner = zip(cast("Any", value).values(), cast("Any", data).values(), strict=False)
+        inner = zip(value.values(), data.values(), strict=False)
     elif cls in _ORDERED and data.__class__ in _ORDERED:
         inner = zip(value, data, strict=False)
     for part, stored in inner:
         _with_unknown(part, stored)
-    return cast("Any", value)
+    return value
 
 
 def _covers(presented: Any, typed: Any) -> bool:

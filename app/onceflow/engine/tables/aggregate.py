@@ -32,6 +32,7 @@ from onceflow.columns.aggregate_spec import (
 from onceflow.columns.batch import RecordBatch
 from onceflow.columns.sessions import ALARM, alarm_of
 from onceflow.decisions.event_time.session_windows import SessionWindows
+from onceflow.engine.clients.components import components_of
 from onceflow.engine.clients.context import context_of
 from onceflow.engine.execution.effect_admission import AGGREGATE_UPDATE, admit_effect
 from onceflow.engine.execution.engine_loop import from_any_thread
@@ -205,8 +206,9 @@ class WindowedAggregate(Lookups):
         self._sealed: dict[int, SealedRows] = {}
         self._noted: set[int] = set()
         """The partitions whose stores have the rows of `_notes`."""
-        context_of(app).aggregates.append(self)
-        context_of(app).has_event_time |= self.follows_clock
+        self._context, self._gate, self._sender = context_of(app), gate_of(app), sender_of(app)
+        components_of(app)[AggregateRegistry].append(self)
+        self._context.has_event_time |= self.follows_clock
 
     def _parts_of(self, spec: AggregateSpec) -> Callable[[int, TaskStore], Any]:
         """Return the function that makes a partition."""
@@ -237,8 +239,8 @@ class WindowedAggregate(Lookups):
                 "update(batch) inside the agent's loop over stream.batches()."
             )
         was_untouched = record.is_untouched
-        admit_effect(gate_of(self.app), record, AGGREGATE_UPDATE, self.name)
-        topic_count = context_of(self.app).partition_counts[batch.topic]
+        admit_effect(self._gate, record, AGGREGATE_UPDATE, self.name)
+        topic_count = self._context.partition_counts[batch.topic]
         if topic_count != self.partition_count:
             raise TopologyError(
                 f"Aggregate {self.name} has {self.partition_count} partitions, but the topic "
@@ -247,7 +249,7 @@ class WindowedAggregate(Lookups):
                 "count (partitions=n) and a new name; it then starts empty."
             )
         if self.follows_clock:
-            check_joined(context_of(self.app), self.name, batch.topic)
+            check_joined(self._context, self.name, batch.topic)
         part = self.parts[batch.partition]
         try:
             late = part.update(batch)
@@ -260,10 +262,10 @@ class WindowedAggregate(Lookups):
 
     def _set_aside(self, batch: RecordBatch, late: list[int], part: Any) -> None:
         """Count late records, and send them to the late topic as they are."""
-        context_of(self.app).count_late(self.name, len(late))
+        self._context.count_late(self.name, len(late))
         if self.late is None:
             return
-        send = sender_of(self.app).send
+        send = self._sender.send
         for index in late:
             at_ms = batch.timestamps[index]
             own = None if batch.headers is None else batch.headers[index]
@@ -290,7 +292,7 @@ class WindowedAggregate(Lookups):
 
     @property
     def partition_count(self) -> int:
-        return sender_of(self.app).declarations.partitions(self.changelog_topic_name)
+        return self._sender.declarations.partitions(self.changelog_topic_name)
 
     @property
     def changelog_topic_name(self) -> str:
@@ -308,7 +310,7 @@ class WindowedAggregate(Lookups):
         if notes == self._notes:
             self._noted.add(number)
         part = self.parts[number] = self._new_part(number, store)
-        part.keeps_expired = context_of(self.app).is_settling
+        part.keeps_expired = self._context.is_settling
 
     @cached_property
     def _notes(self) -> dict[bytes, bytes]:
@@ -377,7 +379,7 @@ class WindowedAggregate(Lookups):
                 part.grace.closed(clock_ms)
             for emit, (keys, values, times_ms) in emitted.records.items():
                 if keys:
-                    topic, rules = self.outputs[emit].topic_name, sender_of(self.app).timestamps
+                    topic, rules = self.outputs[emit].topic_name, self._sender.timestamps
                     await produce_results(transaction, rules, topic, None, keys, values, times_ms)
                     produced[topic] += len(keys)
         return produced
@@ -407,6 +409,10 @@ class WindowedAggregate(Lookups):
             part.drop()
         self._touched.clear()
         self._sealed.clear()
+
+
+class AggregateRegistry(list[WindowedAggregate]):
+    """The aggregates of one application; each adds itself when it is declared."""
 
 
 def _ms(seconds: Any) -> int:

@@ -21,11 +21,11 @@ from typing import Any
 from faust.tables.globaltable import GlobalTable as FaustGlobalTable
 from faust.types import AppT
 
-from onceflow.engine.clients.context import Context
 from onceflow.engine.execution.engine_loop import WrongThread, from_any_thread
 from onceflow.engine.serde.key_identity import Variety
 from onceflow.engine.stores.global_replica import Replica, ReplicaSpec, replicas_of
 from onceflow.engine.stores.table_partition import ABSENT, TablePartition, find_equal, mark_of
+from onceflow.engine.tables.state_registry import StateRegistry
 from onceflow.engine.tables.table import Table
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -37,9 +37,9 @@ log = EventLogger(__name__)
 _OF_SETS = (KeyLayout.SETS, KeyLayout.WINDOWED_SETS)
 
 
-def changelogs_of(context: Context) -> frozenset[str]:
+def changelogs_of(state_registry: StateRegistry) -> frozenset[str]:
     """Return the changelogs that only this application writes to; GlobalTables may have others."""
-    own = (each for each in context.sources() if not isinstance(each, GlobalReads))
+    own = (each for each in state_registry.sources() if not isinstance(each, GlobalReads))
     return frozenset(str(each.changelog_topic_name) for each in own)
 
 

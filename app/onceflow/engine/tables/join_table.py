@@ -15,10 +15,11 @@ from faust.types import AppT
 from faust.windows import TumblingWindow
 
 from onceflow.decisions.joins.stream_join import JoinInterval, JoinKind, Side
-from onceflow.engine.clients.context import context_of
+from onceflow.engine.clients.components import components_of
 from onceflow.engine.event_time.grace_window_table import set_aside
 from onceflow.engine.event_time.windowed_table import CLOSING, WindowedCodec
 from onceflow.engine.execution.event import RecordEvent
+from onceflow.engine.intake.topic_registry import TopicRegistry
 from onceflow.engine.joins.join_buffer import (
     DueBlocks,
     JoinPartition,
@@ -121,9 +122,8 @@ class JoinTable(Table):
             for topic, played in sides.items()
         }
         self.alone = alone
-        self._named = {
-            topic for topic, each in context_of(app).naming.items() if each.keys is not None
-        }
+        naming = components_of(app)[TopicRegistry].naming
+        self._named = {topic for topic, each in naming.items() if each.keys is not None}
         self._count = 0
 
     def meet(self, event: RecordEvent, stop: int) -> tuple[int, Met]:
@@ -282,7 +282,7 @@ class JoinTable(Table):
         """Mark the epoch's changes as committed, and count its pairs."""
         super().settle()
         if self._count:
-            context_of(self.app).metrics.update(catalogue.PAIRS_JOINED, self._count, self.name)
+            self.context.metrics.update(catalogue.PAIRS_JOINED, self._count, self.name)
             self._count = 0
 
     def drop(self) -> None:

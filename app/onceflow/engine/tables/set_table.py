@@ -356,7 +356,7 @@ class _SetTable(Table):
         super().__init__(app, **options)
         # Faust binds both to the current event loop, but another one will run them.
         self.loop = None
-        cast("Any", self).manager.loop = None
+        cast("faust_sets.SetTable", self).manager.loop = None
         if not is_json(self.key_serializer) or not is_json(self.value_serializer):
             raise ConfigError(
                 f"Set table {self.name} requires JSON serializers, because its changelog stores "

@@ -26,7 +26,7 @@ from onceflow.decisions.event_time.versioned_values import (
     Version,
     version_at,
 )
-from onceflow.engine.clients.context import context_of
+from onceflow.engine.clients.faust_internals import relative_now
 from onceflow.engine.event_time.due_rows import DueWindows
 from onceflow.engine.event_time.grace_window_table import GracePartition, has_several
 from onceflow.engine.event_time.windowed_table import CLOSING, WindowedCodec, seconds_of
@@ -274,8 +274,7 @@ class KeyVersions:
 
     def now(self) -> Any:
         """Return the value at the current wall-clock time."""
-        table = cast("Any", self._table)
-        return self.at(table._relative_now())  # noqa: SLF001 - Faust's own
+        return self.at(relative_now(self._table))
 
     def delta(self, d: Any) -> Any:
         """Return the value at an earlier time.
@@ -415,7 +414,7 @@ class VersionedTable(Table):
         return next(having, None if None in found else NOTHING)
 
     def _gone(self, key: Any, moment: Any) -> HistoryGone:
-        context_of(self.app).metrics.update(catalogue.LATE_LOOKUPS, 1, self.name)
+        self.context.metrics.update(catalogue.LATE_LOOKUPS, 1, self.name)
         return HistoryGone(
             f"Table {self.name}: the value of {key!r} at {moment} is no longer available, because "
             f"the table has retained at most {self.history.grace_ms / 1000} s of history. Increase "

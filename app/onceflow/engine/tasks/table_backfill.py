@@ -81,7 +81,7 @@ class Earlier(EndsWithEpoch):
         app_id: str,
         inputs: Inputs,
     ) -> None:
-        """``times`` is `Context.times`; ``inputs`` are those of this worker."""
+        """``times`` is `TopicRegistry.times`; ``inputs`` are those of this worker."""
         self._open_reader = open_reader
         self._times = times
         self._app_id = app_id

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from onceflow.decisions.commit.copartition import tasks as tasks_of
 from onceflow.decisions.commit.crash_points import CrashPoint
@@ -42,10 +42,12 @@ from onceflow.state.task_store import Changes, TaskStore
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import Clients
     from onceflow.engine.execution.read_progress import ReadProgress
+    from onceflow.engine.intake.topic_registry import TopicRegistry
     from onceflow.engine.stores.epoch_seal import Sealed
     from onceflow.engine.stores.global_replica import Replicas
     from onceflow.engine.stores.static_member_id import LastingName
     from onceflow.engine.stores.store_manager import Lives, Stores
+    from onceflow.engine.tables.state_registry import StateRegistry
     from onceflow.engine.topology.dataflow_graph import Graph
 
 log = EventLogger(__name__)
@@ -71,6 +73,8 @@ class Tasks:
     def __init__(
         self,
         context: Context,
+        state_registry: StateRegistry,
+        topic_registry: TopicRegistry,
         graph: Graph,
         clients: Clients,
         stores: Stores,
@@ -78,14 +82,17 @@ class Tasks:
         progress: ReadProgress,
     ) -> None:
         self._context = context
+        self._state_registry = state_registry
         self._clients = clients
         self._opened_by = stores
         self._replicas = replicas
         self.open: OpenTasks = {}
         inputs = progress.inputs
         following = Following(context, clients, graph, inputs)
-        self.clocks = TaskClocks(context, graph, following, progress, self.open)
-        self.earlier = Earlier(clients.open_reader, context.times, str(context.app.conf.id), inputs)
+        self.clocks = TaskClocks(context, state_registry, graph, following, progress, self.open)
+        self.earlier = Earlier(
+            clients.open_reader, topic_registry.times, str(context.app.conf.id), inputs
+        )
         self._closing: set[asyncio.Future[None]] = set()
         self.scattered: set[str] = set()
         self._shapes: dict[str, Shape] = {}
@@ -102,7 +109,7 @@ class Tasks:
         """Return the tables and aggregates with the task's partition count."""
         return {
             source.name: source
-            for source in self._context.sources()
+            for source in self._state_registry.sources()
             if source.partition_count == task.partition_count
         }
 
@@ -131,7 +138,7 @@ class Tasks:
         count = self._context.partition_counts[partition.topic]
         return [
             table
-            for table in self._context.tables()
+            for table in self._state_registry.tables()
             if partition.topic in table.followed and table.partition_count == count
         ]
 
@@ -220,9 +227,9 @@ class Tasks:
                 table.open_part(task.number, store)
                 self.look_at_keys(table, task.number, store.scan_keys(name))
         self._replicas.partitions_changed()
-        for table in self._context.tables():
+        for table in self._state_registry.tables():
             await table.call_recover_callbacks()
-        await cast("Any", self._context.app).on_rebalance_complete.send()
+        await self._context.app.on_rebalance_complete.send()
 
     def _report_rebuilds(self, task: TaskId, store: TaskStore) -> None:
         for name, reason in store.rebuild_reasons.items():
@@ -326,7 +333,7 @@ class Tasks:
             "INV-STATE-1: only an epoch that Kafka has committed may be applied to a state store",
         )
         numbers, now_ms = {partition.number for partition in held}, wall_ms()
-        counts = {source.name: source.partition_count for source in self._context.sources()}
+        counts = {source.name: source.partition_count for source in self._state_registry.sources()}
         by_task: dict[TaskId, dict[str, Changes]] = {}
         for (name, number), change in sealed.changes.items():
             by_task.setdefault(TaskId(counts[name], number), {})[name] = change

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from onceflow.engine.execution.epoch_inbox import Inbox
     from onceflow.engine.stores.store_manager import Stores
     from onceflow.engine.stores.task import OpenTasks, Task
+    from onceflow.engine.tables.state_registry import StateRegistry
     from onceflow.kafka.blocking_requests import Watermarks
     from onceflow.kafka.changelog_reader import ChangelogReader
     from onceflow.kafka.records import Run
@@ -174,6 +175,7 @@ class TableCopies(EndsWithEpoch):
     """
 
     context: Context
+    state_registry: StateRegistry
     clients: Clients
     inbox: Inbox
     positions: Positions
@@ -195,8 +197,8 @@ class TableCopies(EndsWithEpoch):
         # Until the notes were read after a claim, they may lack the last owner's position.
         is_settled = succession.is_sure and succession.heard is succession.role
         carried = succession.plan.carried if succession.is_silent else {}
-        sources = {source.name: source for source in self.context.sources()}
-        global_tables = {table.name for table in self.context.tables() if table.is_global}
+        sources = {source.name: source for source in self.state_registry.sources()}
+        global_tables = {table.name for table in self.state_registry.tables() if table.is_global}
         copies: dict[Partition, _Copy] = {}
         for name, plan in carried.items():
             for task in self.tasks.values():

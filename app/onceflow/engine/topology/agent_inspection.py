@@ -27,7 +27,7 @@ from functools import lru_cache
 from itertools import chain
 from logging import Logger
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from faust.types import AgentT, AppT, ModelT, TopicT
@@ -213,7 +213,7 @@ def _read_grouping(call: ast.Call, known: dict[str, Any], found: Mentioned) -> N
     if name is None and call.args:
         key = _constant(call.args[0], known)
         # A field of a record, as in Order.customer, has the name.
-        name = cast("Any", key).ident if hasattr(key, "ident") else None
+        name = getattr(key, "ident", None)
     partitions = _constant(keywords.get("partitions"), known)
     if not isinstance(name, str) or ("partitions" in keywords and not isinstance(partitions, int)):
         found.has_unknown_groups = True
@@ -271,7 +271,7 @@ def connections_of(agent: Any, sources: Iterable[Any]) -> Connections:
         if id(table) in known:
             tables[id(table)] = table
         elif isinstance(found, AgentT):
-            sends += topic_names(cast("Any", found).channel)
+            sends += topic_names(found.channel)
         else:
             sends += [name for name in topic_names(found) if name not in reads]
     return Connections(tuple(reads), tuple(dict.fromkeys(sends)), tuple(tables.values()))
@@ -292,7 +292,7 @@ def callback_sends(table: Any) -> tuple[str, ...]:
     """Return the topics that a table's ``on_window_close``, or ``on_due`` of timers, sends to."""
     sends: list[str] = []
     for found in table.mentioned.objects:
-        sends += topic_names(cast("Any", found).channel if isinstance(found, AgentT) else found)
+        sends += topic_names(found.channel if isinstance(found, AgentT) else found)
     return tuple(dict.fromkeys(sends))
 
 
@@ -334,7 +334,7 @@ def _inside(value: Any) -> list[Any] | None:
         return [value.table]
     if isinstance(value, type):
         return _of_class(value)
-    is_too_large = isinstance(value, _COLLECTIONS) and len(cast("Any", value)) > _VALUES_MAX
+    is_too_large = isinstance(value, _COLLECTIONS) and len(value) > _VALUES_MAX
     if is_too_large or isinstance(value, AppT):
         return None
     return [type(value), *gc.get_referents(value)]

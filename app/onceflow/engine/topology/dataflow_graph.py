@@ -8,14 +8,16 @@ code names, which is enough to show it, and what it may reach, which must not mi
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from faust.types import AgentT, AppT
 
+from onceflow.engine.clients.components import components_of
 from onceflow.engine.topology.agent_inspection import (
     Connections,
+    Mentioned,
     callback_sends,
     connections_of,
     reached_by,
@@ -40,6 +42,57 @@ class Causes(NamedTuple):
     later_ms: int
 
 
+class DeclaredTable(Protocol):
+    """The properties of a table from which the graph derives its edges."""
+
+    @property
+    def name(self) -> str:
+        """The name of the table."""
+        ...
+
+    @property
+    def followed(self) -> frozenset[str]:
+        """The topics from which the table is materialized."""
+        ...
+
+    @property
+    def follows_clock(self) -> bool:
+        """Whether the watermark closes the table's windows or fires its timers."""
+        ...
+
+    @property
+    def callback_function(self) -> object:
+        """The callback for closed windows or due timers, or None."""
+        ...
+
+    @property
+    def called_later_ms(self) -> int:
+        """How long after a row's event time the callback may run."""
+        ...
+
+    @cached_property
+    def mentioned(self) -> Mentioned:
+        """The objects that the code of the callback refers to."""
+        ...
+
+
+class DeclaredState(Protocol):
+    """Lists tables and aggregates; implemented by `tables.state_registry.StateRegistry`."""
+
+    @property
+    def aggregates(self) -> Sequence[object]:
+        """The columnar aggregates."""
+        ...
+
+    def tables(self) -> Sequence[DeclaredTable]:
+        """Return the tables."""
+        ...
+
+    def sources(self) -> Sequence[object]:
+        """Return the tables, then the aggregates."""
+        ...
+
+
 class Graph:
     """The connections of one application.
 
@@ -47,31 +100,34 @@ class Graph:
         origins: per topic that streams of the app go through, as by ``group_by``, the topics that
             its records come from.
         caused: the topics of `find_causes`, for the sender.
+        groupings: the ``key`` and ``partitions`` arguments of each `App.group_by`, by agent name.
     """
 
-    def __init__(self, context: Context, caused: set[str]) -> None:
+    def __init__(self, context: Context, state: DeclaredState, caused: set[str]) -> None:
         self.caused = caused
         self.origins: dict[str, set[str]] = {}
+        self.groupings: dict[str, tuple[object, int | None]] = {}
         self._context = context
+        self._state = state
         self._feeds: dict[int, frozenset[str]] = {}
         self._causes: dict[str, Causes] | None = None
         self._topics_known = 0
 
     @property
     def _agents(self) -> Mapping[str, Any]:
-        return cast("Any", self._context.app).agents
+        return self._context.app.agents
 
     # -- what the code names --
 
     def connections(self, agent: Any) -> Connections:
         """Return the topics and tables that the code of an agent names."""
-        return connections_of(agent, self._context.sources())
+        return connections_of(agent, self._state.sources())
 
     def sent_by(self, source: Any) -> list[str]:
         """Return the topics that a table or aggregate sends to, by itself or by a callback."""
         sent_to = (
             [name for each in source.outputs.values() for name in topic_names(each.topic)]
-            if source in self._context.aggregates
+            if source in self._state.aggregates
             else callback_sends(source)
         )
         return [*sent_to, *filter(None, [source.late])]
@@ -79,7 +135,7 @@ class Graph:
     def sends(self) -> set[str]:
         """Return the topics that the application sends to, as far as its code names them."""
         agents = [self.connections(agent).sends for agent in self._agents.values()]
-        return set[str]().union(*agents, *map(self.sent_by, self._context.sources()))
+        return set[str]().union(*agents, *map(self.sent_by, self._state.sources()))
 
     def written_by_agents(self) -> dict[str, set[str]]:
         """Return per agent the changelogs and outputs of the tables and aggregates that it uses."""
@@ -89,7 +145,7 @@ class Graph:
         }
 
     def _written_by(self, source: Any) -> set[str]:
-        outputs = source.outputs if source in self._context.aggregates else {}
+        outputs = source.outputs if source in self._state.aggregates else {}
         sent_to = [name for each in outputs.values() for name in topic_names(each.topic)]
         return {str(source.changelog_topic_name), *sent_to}
 
@@ -110,7 +166,7 @@ class Graph:
             for name in names:
                 found.setdefault(name, set()).update(connections.reads)
         followed = {
-            table.name: set(table.followed) for table in self._context.tables() if table.followed
+            table.name: set(table.followed) for table in self._state.tables() if table.followed
         }
         return {name: each for name, each in found.items() if name not in unknown} | followed
 
@@ -125,7 +181,7 @@ class Graph:
         }
 
     def _reach(self, functions: Iterable[Any]) -> list[Any] | None:
-        sources, found = self._context.sources(), list[Any]()
+        sources, found = self._state.sources(), list[Any]()
         for function in functions:
             reached = reached_by(function, sources)
             if reached is None:
@@ -136,12 +192,12 @@ class Graph:
     @cached_property
     def reached_by_callbacks(self) -> list[Any] | None:
         """What ``on_window_close`` and ``on_due`` of the application's tables can reach."""
-        callbacks = [each.callback_function for each in self._context.tables()]
+        callbacks = [each.callback_function for each in self._state.tables()]
         return self._reach([each for each in callbacks if not is_ours(each)])
 
     def used_by_callback(self, table: Any) -> list[Any]:
         """Return the other tables that a table's callback uses, as far as its code shows."""
-        tables = self._context.tables()
+        tables = self._state.tables()
         reached = {id(each) for each in self._reach([table.callback_function]) or ()}
         reached |= {id(each) for each in tables_in(table.mentioned, tables)}
         return [each for each in tables if id(each) in reached and each is not table]
@@ -178,7 +234,7 @@ class Graph:
         """Return the topics that the results of a table or aggregate can reach, by any path."""
         steps = [({name for name, _ in found}, {topic}) for topic, found in self._sent().items()]
         steps += [(sources, {topic}) for topic, sources in self.origins.items()]
-        steps += [({*self.feeds(e)}, self._results_of(e, set())) for e in self._context.sources()]
+        steps += [({*self.feeds(e)}, self._results_of(e, set())) for e in self._state.sources()]
         targets: dict[str, set[str]] = {}
         for sources, topics in steps:
             for name in sources:
@@ -188,7 +244,7 @@ class Graph:
     def _results_of(self, source: Any, seen: set[int]) -> set[str]:
         """Return the topics that get the results of closed windows, also through other tables."""
         seen.add(id(source))
-        if source in self._context.aggregates:
+        if source in self._state.aggregates:
             return {
                 each for each in self._context.partition_counts if source.sends_results_to({each})
             }
@@ -197,7 +253,7 @@ class Graph:
         reached = self._reach([source.callback_function])
         found: set[str] = set()
         for each in source.mentioned.objects if reached is None else reached:
-            if id(each) not in seen and any(each is other for other in self._context.sources()):
+            if id(each) not in seen and any(each is other for other in self._state.sources()):
                 found |= self._results_of(each, seen)
             found.update(topic_names(each.channel if isinstance(each, AgentT) else each))
         return found
@@ -205,7 +261,7 @@ class Graph:
     @cached_property
     def result_topics(self) -> frozenset[str]:
         """The topics to which callbacks of windows, sessions and timers send, including joins'."""
-        tables = [each for each in self._context.tables() if each.follows_clock]
+        tables = [each for each in self._state.tables() if each.follows_clock]
         return frozenset[str]().union(
             *(self._results_of(each, set()) for each in tables), *map(callback_sends, tables)
         )
@@ -238,7 +294,7 @@ class Graph:
         self._renew()
         if self._causes is None:
             sent = self._sent()
-            feeding = [self.feeds(each) for each in self._context.tables() if each.follows_clock]
+            feeding = [self.feeds(each) for each in self._state.tables() if each.follows_clock]
             sources = {topic: {name for name, _ in found} for topic, found in sent.items()}
             self._causes = {}
             for topic in _upstream(set().union(*feeding), sources, self.origins) & sent.keys():
@@ -267,7 +323,7 @@ class Graph:
             reached = self.reached[name]
             named = [*agent.mentioned.objects, *agent._sinks]  # noqa: SLF001 - as above
             note(named if reached is None else reached, self._read_by(agent), 0)
-        for table in self._context.tables():
+        for table in self._state.tables():
             callback = table.callback_function
             if callback is not None and not is_ours(callback):
                 reached = self._reach([callback])
@@ -285,7 +341,7 @@ class Graph:
             reached = self.connections(agent).tables if is_ours(agent.fun) else self.reached[name]
             if reached is None or any(each is table for each in reached):
                 found |= self._read_by(agent)
-        for other in self._context.tables():
+        for other in self._state.tables():
             callback = other.callback_function
             if other is table or is_ours(callback):
                 continue
@@ -338,4 +394,4 @@ def is_ours(function: Any) -> bool:
 
 def graph_of(app: AppT) -> Graph:
     """Return the graph of an app whose broker is ``onceflow://``."""
-    return cast("Any", app).transport.runtime.graph
+    return components_of(app)[Graph]

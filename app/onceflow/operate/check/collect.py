@@ -329,14 +329,14 @@ class _Checking:
             configs,
             await describe_group(admin, topology.app) if has_groups else None,
             await broker_probe.examine_creation(admin, missing),
-            frozenset(runtime.times),
+            frozenset(runtime.topic_registry.times),
         )
         self.findings += rules.check_app(facts)
         if topology.tables or topology.joins:
             read = [each.name for each in topology.topics if each.roles[0] is TopicRole.SOURCE]
             sources = [topics[name] for name in read if name in topics]
             self.findings += await look_at_keys(admin, self.target.config, sources)
-        dead_letters = topics.get(runtime.dead_letter_topic)
+        dead_letters = topics.get(runtime.context.dead_letter_topic)
         self.findings += await look_at_agents(admin, self.target.config, dead_letters)
         return facts
 

@@ -13,19 +13,22 @@ from onceflow.schemas.schema_cache import Schemas, Wish
 
 def check_schemas(runtime: Runtime) -> list[Finding]:
     """Check the classes of an application's topics against the registry. Blocks."""
-    if not runtime.naming:
+    if not runtime.topic_registry.naming:
         return []
     try:
-        registry = runtime.schemas.registry
+        registry = runtime.context.schemas.registry
         registry.check()
         return [
             About("schemas", registry.where).ok("the schema registry is reachable"),
-            *(_check_part(runtime.schemas, *part) for part in parts_in_use(runtime)),
+            *(
+                _check_part(runtime.context.schemas, *part)
+                for part in parts_in_use(runtime.app, runtime.graph, runtime.topic_registry.naming)
+            ),
         ]
     except OnceflowError as error:
         return [About("schemas").of_error(error)]
     finally:
-        runtime.schemas.close()
+        runtime.context.schemas.close()
 
 
 def _text(schemas: Schemas, wish: Wish, latest: Registered | None) -> str | None:

@@ -394,7 +394,7 @@ async def find_late(app: Any, letters: Sequence[Letter], time_ms: int | None = N
     runtime = runtime_of(app)
     sources = {
         str(each.name): each
-        for each in runtime.sources()
+        for each in runtime.state_registry.sources()
         if each.follows_clock and not isinstance(each, VersionedTable)
     }
     if not sources or not letters:
@@ -415,7 +415,7 @@ async def find_late(app: Any, letters: Sequence[Letter], time_ms: int | None = N
     judge = _Judge(ways, sources, partitions, _clocks_of(committed))
     late = {
         each.place: judge.tables(
-            each, _event_ms(each, runtime.times) if time_ms is None else time_ms
+            each, _event_ms(each, runtime.topic_registry.times) if time_ms is None else time_ms
         )
         for each in letters
     }

@@ -83,7 +83,7 @@ class Trial:
 
     async def __aenter__(self) -> Self:
         runtime = runtime_of(self._app)
-        runtime.settings = runtime.settings.model_copy(update={"retries_max": 0})
+        runtime.context.settings = runtime.context.settings.model_copy(update={"retries_max": 0})
         self._life.enter_context(json_for_schemas())
         await self._life.enter_async_context(self._driver)
         return self
@@ -126,7 +126,7 @@ class Trial:
 
     def news(self) -> Iterator[Sent | Failed]:
         """Yield the records sent since the last call, in their order, and records that failed."""
-        dead_letters = runtime_of(self._app).dead_letter_topic
+        dead_letters = runtime_of(self._app).context.dead_letter_topic
         arrived = self._driver.arrived(self._seen)
         self._seen += len(arrived)
         for topic, record in arrived:
@@ -136,8 +136,8 @@ class Trial:
     def tables(self, limit: int) -> Iterator[tuple[str, list[StateRow]]]:
         """Yield each table's name and the first rows of its partitions; omit tables of joins."""
         runtime = runtime_of(self._app)
-        of_joins = {part for join in runtime.joins for part in join.parts}
-        for source in runtime.sources():
+        of_joins = {part for join in runtime.context.joins for part in join.parts}
+        for source in runtime.state_registry.sources():
             if f"table:{source.name}" in of_joins:
                 continue
             changes: dict[int, list[Changes]] = {}

@@ -79,4 +79,6 @@ async def audit(app: Any, folder: Path, past: Past, wish: Wish, telling: Telling
 def _compacted(app: Any, replay: Replay) -> set[str]:
     """Return the tables with input of which compaction may have removed records."""
     runtime, lossy = runtime_of(app), replay.compacted_inputs()
-    return {each.name for each in runtime.sources() if runtime.graph.feeds(each) & lossy}
+    return {
+        each.name for each in runtime.state_registry.sources() if runtime.graph.feeds(each) & lossy
+    }

@@ -129,7 +129,7 @@ class _PastDriver(TopologyDriver):
         """Return whether work is left that waits for no restore, ``take()`` or ``ahead=``."""
         runtime = self._runtime
         return (
-            runtime.health.tasks_by_state().keys() == {TaskState.RUNNING}
+            runtime.context.health.tasks_by_state().keys() == {TaskState.RUNNING}
             and not runtime.inflow.calls.are_busy
             and not any(cursor.collected for cursor in runtime.gate.cursors)
             and (not runtime.inbox.is_open or bool(self._behind(self._processed_to())))
@@ -161,7 +161,9 @@ class Replay:
         self._app, self._wish, self._past = app, wish, past
         self._forms = frozenset[bytes]() if wish.key is None else {*forms_of_key(wish.key)}
         self._config = runtime.clients.config
-        self._sources = {str(each.changelog_topic_name): each for each in runtime.sources()}
+        self._sources = {
+            str(each.changelog_topic_name): each for each in runtime.state_registry.sources()
+        }
         self.log = PastLog(self._config, {n: each.layout for n, each in self._sources.items()})
         self.start = self._limited(start_at(past.notes, wish.from_ms))
         self._driver = _PastDriver(app, directory, self.log)
@@ -196,13 +198,13 @@ class Replay:
         runtime = runtime_of(self._app)
         remade = self._remade() if self._wish.is_whole else frozenset[str]()
         await self._make_topics(remade)
-        stall_s = runtime.settings.record_bound_s
+        stall_s = runtime.context.settings.record_bound_s
         calls = SilentCalls.ALLOW if self._wish.with_calls else SilentCalls.REFUSE
-        runtime.settings = runtime.settings.model_copy(
+        runtime.context.settings = runtime.context.settings.model_copy(
             update={"retries_max": 0, "record_bound_s": _SETTLE_S, "silent_calls": calls}
         )
         runtime.call_guard.is_replay, runtime.call_guard.stop = True, self._driver.end_with
-        runtime.succession.left_out = await asyncio.to_thread(self._given_up)
+        runtime.context.succession.left_out = await asyncio.to_thread(self._given_up)
         runtime.tasks.clocks.recorded = self._reached_ms
         self.log.ahead_ms = self._wish.from_ms
         recorded = {p: at for p, at in self.start.offsets.items() if p.topic not in remade}
@@ -233,7 +235,7 @@ class Replay:
             each.name
             for each in topology_of(runtime_of(self._app)).topics
             if between & {*each.roles} and TopicRole.SOURCE in each.roles
-        ) | frozenset(runtime_of(self._app).repartition_topics)
+        ) | frozenset(runtime_of(self._app).context.repartition_topics)
 
     async def _make_topics(self, remade: frozenset[str]) -> None:
         """Let the log have the topics of the application, as they are in Kafka."""
@@ -267,7 +269,7 @@ class Replay:
 
     async def _first_letters(self) -> dict[Partition, int]:
         """Return where the dead letters since the start begin, in partitions that have any."""
-        topic = runtime_of(self._app).dead_letter_topic
+        topic = runtime_of(self._app).context.dead_letter_topic
         with closing(Admin(self._config)) as admin:
             count = found[topic].partition_count if (found := await admin.topics([topic])) else 0
             since_ms = self.start.at_ms - _CLOCKS_MS
@@ -357,9 +359,9 @@ class Replay:
 
     def _news(self, *, is_of_key: bool = False) -> list[Sent | Failed]:
         """Return what was sent since the last call, as far as it belongs to the wanted key."""
-        dead_letters = runtime_of(self._app).dead_letter_topic
+        dead_letters = runtime_of(self._app).context.dead_letter_topic
         sent, self.log.sent = self.log.sent, []
-        own = runtime_of(self._app).own_topics - {dead_letters}
+        own = runtime_of(self._app).context.own_topics - {dead_letters}
         return [
             result_of(each.topic, each, dead_letters)
             for each in sent

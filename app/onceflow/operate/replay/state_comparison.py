@@ -54,7 +54,9 @@ class Difference(NamedTuple):
 
 def rows_of(app: Any, changed: Mapping[Partition, Rows]) -> Iterator[Row]:
     """Yield changed rows of an application's tables, without what tables note for themselves."""
-    tables = {str(each.changelog_topic_name): each for each in runtime_of(app).sources()}
+    tables = {
+        str(each.changelog_topic_name): each for each in runtime_of(app).state_registry.sources()
+    }
     for partition, rows in sorted(changed.items()):
         table = tables[partition.topic]
         shape = shape_of(table)
@@ -96,7 +98,7 @@ def compare(app: Any, replay: Replay, ends: Mapping[Partition, int], until_ms: i
         until_ms: the time at which the replay ends.
     """
     runtime, result = runtime_of(app), Compared([], set())
-    tables = {str(each.changelog_topic_name): each for each in runtime.sources()}
+    tables = {str(each.changelog_topic_name): each for each in runtime.state_registry.sources()}
     for partition, start in sorted(replay.start.tables.items()):
         table, number = tables[partition.topic], partition.number
         shape, closed_ms = shape_of(table), _closed_ms(runtime, table, number, until_ms)
@@ -172,7 +174,7 @@ def left_behind(app: Any, replay: Replay) -> Iterator[Difference]:
     lie in the partitions of their keys.
     """
     runtime = runtime_of(app)
-    for table in runtime.sources():
+    for table in runtime.state_registry.sources():
         shape, count, topic = shape_of(table), table.partition_count, table.changelog_topic_name
         placing, written = Placing([table.name], count), dict[int, list[bytes]]()
         for number in range(count):

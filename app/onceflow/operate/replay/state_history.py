@@ -136,7 +136,7 @@ def _read_notes(app: Any, noted: int | None) -> Past:
     """Return the history with the limits that the notes and the present settings give."""
     runtime = runtime_of(app)
     topic, config = moments_topic(app.conf.id), runtime.clients.config
-    changelogs = {str(source.changelog_topic_name) for source in runtime.sources()}
+    changelogs = {str(source.changelog_topic_name) for source in runtime.state_registry.sources()}
     with closing(Admin(config)) as admin:
         found = asyncio.run(admin.topics({topic, *changelogs}))
         configs = asyncio.run(admin.topic_configs(found.keys() & changelogs))
@@ -145,7 +145,7 @@ def _read_notes(app: Any, noted: int | None) -> Past:
         present = asyncio.run(admin.topics(used))
     if not notes:
         advice = _SINCE
-        if problem := lag_problem(configs, runtime.settings.keep_past_ms):
+        if problem := lag_problem(configs, runtime.context.settings.keep_past_ms):
             advice = (
                 f"It cannot be retained, because {problem}. Workers that have keep_past raise this "
                 f"setting when they start. If that fails, {Feature.ALTER_CONFIGS.action}."
@@ -211,7 +211,7 @@ def _horizons(
         ConfigError: retention has deleted the beginning of a changelog.
     """
     runtime = runtime_of(app)
-    if runtime.settings.verify_past == "off":
+    if runtime.context.settings.verify_past == "off":
         return {}
     starts = asyncio.run(_log_starts(app, partitions))
     for partition, start in starts.items():

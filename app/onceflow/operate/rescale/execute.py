@@ -156,7 +156,7 @@ async def look_at(
     is_moving = growth is not None and growth.stage is not Stage.SETTLING
     tables = [
         await asyncio.to_thread(_table_facts, app, source, wish, topics, find, tell, is_moving)
-        for source in runtime.sources()
+        for source in runtime.state_registry.sources()
         if source.changelog_topic_name in topics
     ]
     took_s = time.monotonic() - began_s
@@ -422,7 +422,9 @@ class _Move:
         take_over(writer, guard)
         was_interrupted = self.growth.stage is Stage.RETURNING
         writer.write([self._noted(replace(self.growth, stage=Stage.RETURNING))])
-        sources = {str(each.changelog_topic_name): each for each in self.runtime.sources()}
+        sources = {
+            str(each.changelog_topic_name): each for each in self.runtime.state_registry.sources()
+        }
         for partition in sorted(self.growth.copied):
             if partition.topic in self.facts.between:
                 continue
@@ -511,7 +513,7 @@ class _Move:
         return Mover(self.config, rows, form, self.plan.before, self.plan.count)
 
     def _move_tables(self, writer: ToolWriter, guard: Guard) -> None:
-        sources = {str(each.name): each for each in self.runtime.sources()}
+        sources = {str(each.name): each for each in self.runtime.state_registry.sources()}
         for table in self.plan.tables:
             if passes_on_alone(self.runtime, sources[table]):
                 continue  # it is empty

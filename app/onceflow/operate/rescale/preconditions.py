@@ -13,6 +13,7 @@ from math import inf
 from typing import Any
 
 from onceflow.decisions.rescale import ANEW, Grown
+from onceflow.engine.runtime.runtime import Runtime
 from onceflow.engine.stores.expiry import Clock
 from onceflow.engine.stores.key_warnings import belongs_elsewhere
 from onceflow.engine.stores.stored_table import StoredTable
@@ -24,13 +25,13 @@ from onceflow.kafka.records import Run
 from onceflow.operate.state.changelog_rows import TableRows, pieces
 
 
-def passes_on_alone(runtime: Any, source: Any) -> bool:
+def passes_on_alone(runtime: Runtime, source: Any) -> bool:
     """Return whether a table has the timers of records without a partner, of an outer join."""
-    joins = [each for each in runtime.tables() if isinstance(each, JoinTable)]
+    joins = [each for each in runtime.state_registry.tables() if isinstance(each, JoinTable)]
     return any(each.alone is source for each in joins)
 
 
-def needs_stop(runtime: Any, source: Any, settle_s: float) -> str:
+def needs_stop(runtime: Runtime, source: Any, settle_s: float) -> str:
     """Return why no record may wait while others are processed; empty if they may."""
     if passes_on_alone(runtime, source):
         return "would still hold unmatched records of an outer join when the state is moved"
@@ -56,9 +57,13 @@ def needs_stop(runtime: Any, source: Any, settle_s: float) -> str:
     )
 
 
-def cannot_move(runtime: Any, source: Any, rows: TableRows, before: int) -> str:
+def cannot_move(runtime: Runtime, source: Any, rows: TableRows, before: int) -> str:
     """Return why the rows of a table cannot move; empty if they can. Blocks."""
-    joined = {table.name for join in runtime.table_joins for table in (join.left, join.right)}
+    joined = {
+        table.name
+        for join in runtime.state_registry.table_joins
+        for table in (join.left, join.right)
+    }
     if source.name in joined:
         return (
             "is part of a table-table or foreign-key join, whose state cannot be moved. Instead, "

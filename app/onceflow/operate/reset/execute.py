@@ -81,7 +81,9 @@ async def look(app: Any, wish: ResetWish, in_doubt: Sequence[str]) -> PresentSta
             if at.offset is not None or partition.topic in topics
         }
         existing = [each for each in committed if each in every]
-        changelogs = {each.name: each.changelog_topic_name for each in runtime.sources()}
+        changelogs = {
+            each.name: each.changelog_topic_name for each in runtime.state_registry.sources()
+        }
         own = sorted(each for each in every if each.topic in changelogs.values())
         spans = {p: marks.high - marks.low for p, marks in (await admin.watermarks(own)).items()}
         partitions = {
@@ -101,11 +103,11 @@ async def look(app: Any, wish: ResetWish, in_doubt: Sequence[str]) -> PresentSta
             store_directories(app),
             kept.positions,
             kept.topic_ids,
-            runtime.followed,
-            frozenset(runtime.repartition_topics),
+            runtime.state_registry.followed,
+            frozenset(runtime.context.repartition_topics),
             frozenset(
                 str(topic)
-                for join in runtime.table_joins
+                for join in runtime.state_registry.table_joins
                 if join.left.followed or join.right.followed
                 for topic in join.topics
             ),
@@ -230,7 +232,7 @@ class Guard:
 
 def _empty_changelogs(app: Any, plan: ResetPlan, guard: Guard, tell: Tell) -> dict[str, int]:
     runtime = runtime_of(app)
-    shapes = {each.name: shape_of(each) for each in runtime.sources()}
+    shapes = {each.name: shape_of(each) for each in runtime.state_registry.sources()}
     emptied: dict[str, int] = {}
     with ToolWriter(runtime.clients.config, transactional_id(plan.app_id, WRITER)) as writer:
         # Needed even without rows: it fences another reset that was suspended in the middle.

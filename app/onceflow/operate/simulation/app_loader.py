@@ -122,7 +122,9 @@ class Program:
         self._modules.begin(self._scheduler.current)
         app = find_app(self._app_path)
         runtime = runtime_in(app)
-        runtime.settings = runtime.settings.model_copy(update={"keep_past": "off", "after": None})
+        runtime.context.settings = runtime.context.settings.model_copy(
+            update={"keep_past": "off", "after": None}
+        )
         replacements: dict[int, Any] = {}
         for agent in app.agents.values():
             for sinks in (agent.participants, agent.outbox_sinks):

@@ -51,11 +51,11 @@ class ResultLog:
 
     def collect(self, runtime: Runtime, databases: Iterable[Database], step: int) -> None:
         """Add the records and sink rows that have been committed since the last call."""
-        self._internal |= runtime.own_topics
+        self._internal |= runtime.context.own_topics
         for topic in self._kafka.topics():
             records = self._kafka.records(topic)
             new, self._seen[topic] = records[self._seen[topic] :], len(records)
-            if topic == runtime.dead_letter_topic:
+            if topic == runtime.context.dead_letter_topic:
                 self.results[DEAD_LETTERS] += [self._dead_letter(each, step) for each in new]
             elif topic not in self._internal and not _is_internal(runtime, topic):
                 self.results[f"topic {topic}"] += [
@@ -70,8 +70,8 @@ class ResultLog:
 
     def collect_tables(self, runtime: Runtime) -> None:
         """Add the final entries of all tables, apart from the internal ones of joins."""
-        of_joins = {part for join in runtime.joins for part in join.parts}
-        for table in runtime.sources():
+        of_joins = {part for join in runtime.context.joins for part in join.parts}
+        for table in runtime.state_registry.sources():
             if f"table:{table.name}" in of_joins:
                 continue
             changes: dict[int, list[Changes]] = defaultdict(list)
@@ -108,13 +108,14 @@ def is_order_independent(runtime: Runtime) -> bool:
     (agent,) = app.agents.values()
     has_tasks = bool(app._app_tasks or app._extra_services)  # noqa: SLF001 - Faust has no accessor
     has_shared_state = any(
-        isinstance(table, GlobalReads) or table.windows is not None for table in runtime.tables()
+        isinstance(table, GlobalReads) or table.windows is not None
+        for table in runtime.state_registry.tables()
     )
     return not (
         has_tasks
         or has_shared_state
-        or runtime.has_event_time
-        or runtime.aggregates
+        or runtime.context.has_event_time
+        or runtime.state_registry.aggregates
         or agent.concurrency > 1
         or not hasattr(agent.fun, "__code__")
         or _TIMED_METHODS.intersection(_names_in(agent.fun.__code__))

@@ -142,7 +142,7 @@ class Scenario:
         claimed = {p for each in runtimes for p in each.inbox.machine.committed_offsets}
         self._topics.update(partition.topic for partition in claimed)
         is_complete = len(runtimes) == len(workers) and bool(claimed)
-        return is_complete and all(each.subscribed <= claimed for each in runtimes)
+        return is_complete and all(each.context.subscribed <= claimed for each in runtimes)
 
     def _check_exit(self, ended: Exit) -> None:
         """End the run if the application has failed: no fault makes a worker exit by itself."""
@@ -234,7 +234,7 @@ class Scenario:
     def _settle(self) -> None:
         """Wait until all records are committed, or none has been for a while."""
         kafka = self._simulation.kafka
-        self._topics.update(self._runtime.partition_counts)
+        self._topics.update(self._runtime.context.partition_counts)
         lag = partial(kafka.lag, str(self._runtime.app.conf.id), self._topics)
         for _ in range(int(_START_S_MAX / _STALL_S)):
             before = lag()

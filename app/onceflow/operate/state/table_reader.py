@@ -99,7 +99,7 @@ class StateAnswer:
 async def find_source(app: Any, table: str, number: int | None) -> StateSource:
     """Return a table of an application, with the partitions to read."""
     runtime = runtime_of(app)
-    sources = {source.name: source for source in runtime.sources()}
+    sources = {source.name: source for source in runtime.state_registry.sources()}
     source = sources.get(table)
     if source is None:
         names = ", ".join(sorted(sources)) or "none"
@@ -167,12 +167,12 @@ async def ask_workers(app: Any, source: StateSource, question: Question) -> Stat
         None if no worker answers, or none may be asked: the changelog has the same rows.
     """
     runtime = runtime_of(app)
-    token = read_token(runtime.settings.http_state_token_file, "http_state_token_file")
+    token = read_token(runtime.context.settings.http_state_token_file, "http_state_token_file")
     # Of a table with a history, workers tell the present value only.
     if not token or isinstance(source.shape, VersionedShape):
         return None
     kept = await asyncio.to_thread(read_positions, runtime.clients.config, app.conf.id)
-    workers = Workers(token, runtime.settings.http_tls_ca)
+    workers = Workers(token, runtime.context.settings.http_tls_ca)
     try:
         for place in Directory.of(kept).workers.values():
             try:

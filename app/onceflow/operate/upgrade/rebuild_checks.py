@@ -223,7 +223,7 @@ class RebuildChecks:
         manifest = self._active.manifest
         source = None if manifest is None else manifest.tables.get(table.source)
         kinds = {each.traits.get("kind") for each in (table.definition, source) if each}
-        sources = self._runtime.sources()
+        sources = self._runtime.state_registry.sources()
         declared = [shape_of(each) for each in sources if each.name in {name, table.source}]
         shape = shape_for(table, declared) if len(kinds) == 1 else None
         if shape is None:

@@ -75,7 +75,7 @@ def progress(runtime: Runtime, active: Version, standby: Version) -> Progress:
         for name in both
         if computed[name].partitions
     }
-    sessions = {str(each.name) for each in runtime.sources() if has_sessions(each)}
+    sessions = {str(each.name) for each in runtime.state_registry.sources() if has_sessions(each)}
     if runtime.app.conf.id == active.name:
         sessions = {names.get(name, name) for name in sessions}
     return Progress(

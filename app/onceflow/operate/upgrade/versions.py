@@ -276,7 +276,7 @@ async def versions_of(
     Raises:
         ConfigError: there is no other version.
     """
-    own, predecessor = str(runtime.app.conf.id), runtime.settings.predecessor
+    own, predecessor = str(runtime.app.conf.id), runtime.context.settings.predecessor
     notes, until_s = await read_notes(runtime, own), env.monotonic() + wait_s
     if (
         predecessor

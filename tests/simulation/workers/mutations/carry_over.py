@@ -152,8 +152,8 @@ CARRY_OVER = (
     ),
     Edit(
         DRIVER,
-        "if self.context.succession.gives_back:",
-        "if self.gate.is_torn or self.context.succession.gives_back:",
+        "if self.upgrade_listener.take_rewind_request():",
+        "if self.upgrade_listener.take_rewind_request() or self.gate.is_torn:",
     ),
 )
 

@@ -89,7 +89,7 @@ async def test_an_application_tells_its_event_time_windows_stores_and_records(tm
         runtime_of(app).measure()
         watermark = "onceflow_event_time_watermark_timestamp_seconds"
         assert sample(app, watermark, store="recent", task="1_0") == STARTED_S + 100
-        text = runtime_of(app).metrics.exposition().decode()
+        text = runtime_of(app).context.metrics.exposition().decode()
         assert f'{watermark}{{store="totals"' not in text
         assert sample(app, "onceflow_windows_closed_total", store="recent") == 1
         assert sample(app, "onceflow_data_directory_free_bytes") > 0

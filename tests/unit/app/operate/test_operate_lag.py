@@ -223,7 +223,10 @@ def test_an_application_never_ran_only_without_a_group_and_without_any_offset():
 
 
 def test_a_topic_that_a_table_follows_waits_from_its_first_record_on():
-    runtime = SimpleNamespace(followed={"prices"}, reset_policy=ResetPolicy.LATEST)
+    runtime = SimpleNamespace(
+        state_registry=SimpleNamespace(followed={"prices"}),
+        context=SimpleNamespace(reset_policy=ResetPolicy.LATEST),
+    )
     target = Target(None, None, runtime)
     policies = [target.start_of(topic) for topic in ("orders", "prices")]
     assert policies == [ResetPolicy.LATEST, ResetPolicy.EARLIEST]

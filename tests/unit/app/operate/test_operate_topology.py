@@ -129,7 +129,7 @@ def test_the_drawing_names_every_part_once_and_connects_them(topology):
 
 
 def test_rights_are_the_least_that_a_worker_needs(shop, topology):
-    resources = resources_of(topology, runtime_of(shop).settings)
+    resources = resources_of(topology, runtime_of(shop).context.settings)
     rights = {
         (each.resource, each.name): each
         for each in resources.rights
@@ -143,8 +143,8 @@ def test_rights_are_the_least_that_a_worker_needs(shop, topology):
 
 
 def test_a_new_version_needs_rights_on_the_old_one(shop, topology):
-    settings = runtime_of(shop).settings.model_copy(update={"after": "former"})
-    alone = resources_of(topology, runtime_of(shop).settings).rights
+    settings = runtime_of(shop).context.settings.model_copy(update={"after": "former"})
+    alone = resources_of(topology, runtime_of(shop).context.settings).rights
     more = [each for each in resources_of(topology, settings).rights if each not in alone]
     of_workers = [each for each in more if each.needed_by == "workers"]
     assert {(each.resource.value, each.name): each.operations for each in of_workers} == {
@@ -160,8 +160,8 @@ def test_a_new_version_needs_rights_on_the_old_one(shop, topology):
 def test_a_kept_past_needs_a_topic_and_a_right_and_its_cost_may_not_be_known(
     shop, capsys, monkeypatch
 ):
-    settings = runtime_of(shop).settings.model_copy(update={"keep_past": "1d"})
-    monkeypatch.setattr(runtime_of(shop), "settings", settings)
+    settings = runtime_of(shop).context.settings.model_copy(update={"keep_past": "1d"})
+    monkeypatch.setattr(runtime_of(shop).context, "settings", settings)
     with pytest.raises(SystemExit):
         main(["topology", "harness.driver.shop_app:app", "--resources", "-o", "json"])
     found, said = capsys.readouterr()
@@ -176,7 +176,7 @@ def test_a_kept_past_needs_a_topic_and_a_right_and_its_cost_may_not_be_known(
 
 
 def test_sending_letters_back_needs_rights_that_workers_do_without(shop, topology):
-    resources = resources_of(topology, runtime_of(shop).settings)
+    resources = resources_of(topology, runtime_of(shop).context.settings)
     beyond = {e.name: e.operations for e in resources.rights if e.needed_by is NeededBy.COMMANDS}
     assert beyond == {
         "shop-dead-letter-replayed": ("DESCRIBE", "DESCRIBE_CONFIGS", "READ", "WRITE"),
@@ -185,7 +185,7 @@ def test_sending_letters_back_needs_rights_that_workers_do_without(shop, topolog
 
 
 def test_one_rule_covers_all_topics_that_begin_with_the_applications_name(shop, topology):
-    resources = with_prefixes(resources_of(topology, runtime_of(shop).settings))
+    resources = with_prefixes(resources_of(topology, runtime_of(shop).context.settings))
     topics = [each for each in resources.rights if each.resource is ResourceType.TOPIC]
     assert [(each.name, each.pattern.value) for each in topics] == [
         ("shop-", "prefixed"),
@@ -198,7 +198,7 @@ def test_one_rule_covers_all_topics_that_begin_with_the_applications_name(shop, 
 
 
 def test_commands_make_every_topic_and_give_every_right(shop, topology):
-    resources = resources_of(topology, runtime_of(shop).settings)
+    resources = resources_of(topology, runtime_of(shop).context.settings)
     commands = list(commands_of(resources, "User:the shop"))
     assert len(commands) == len(resources.topics) + len(resources.rights)
     assert (

@@ -71,8 +71,8 @@ async def test_what_would_break_in_two_is_not_forked(tmp_path, more, why):
 def test_a_forked_worker_has_names_and_settings_of_its_own(monkeypatch):
     app = onceflow.App("forked")
     runtime = runtime_of(app)
-    before = runtime.incarnation, app.conf.reply_to
+    before = runtime.context.incarnation, app.conf.reply_to
     monkeypatch.setenv("ONCEFLOW_WORKER_ID", "pod-1")
     begin_anew(app)
-    assert {runtime.incarnation, app.conf.reply_to}.isdisjoint(before)
-    assert runtime.settings.worker_id == "pod-1"
+    assert {runtime.context.incarnation, app.conf.reply_to}.isdisjoint(before)
+    assert runtime.context.settings.worker_id == "pod-1"

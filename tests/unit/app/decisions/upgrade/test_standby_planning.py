@@ -75,15 +75,20 @@ def shop(version, *, window=60, default=int, has_refunds=False, has_join=False, 
 def plan(standby, active, rebuild=(), *, is_rollback=False, carries_state=True, names=None):
     newer = {"carries_state": carries_state, "rebuild": rebuild}
     pairing = Pairing(
-        Manifest(definitions_of(standby), **({} if is_rollback else newer)),
-        Manifest(definitions_of(active), **(newer if is_rollback else {})),
+        Manifest(
+            definitions_of(standby.context, standby.state_registry),
+            **({} if is_rollback else newer),
+        ),
+        Manifest(
+            definitions_of(active.context, active.state_registry), **(newer if is_rollback else {})
+        ),
         names or {},
         is_rollback,
     )
-    processors = processors_of(standby, standby.graph)
+    processors = processors_of(standby.context, standby.state_registry, standby.graph)
     read = {topic for each in processors for topic in each.reads}
-    added = frozenset(read - SHARED - standby.repartition_topics)
-    timed = frozenset(each.name for each in standby.sources() if each.follows_clock)
+    added = frozenset(read - SHARED - standby.context.repartition_topics)
+    timed = frozenset(each.name for each in standby.state_registry.sources() if each.follows_clock)
     return plan_standby(pairing, Dataflow(processors, SHARED, frozenset(), added, timed, added), 0)
 
 

@@ -209,7 +209,7 @@ def test_the_replication_of_a_new_topic_is_the_brokers_unless_it_was_set():
     assert fs.replication_factor(app_with()) == -1
     assert fs.replication_factor(app_with(), 3) == 3
     assert fs.replication_factor(app_with(topic_replication_factor=1)) == 1
-    assert runtime_of(app_with()).settings.kafka == {}
+    assert runtime_of(app_with()).context.settings.kafka == {}
 
 
 def faust_takes_none(name):

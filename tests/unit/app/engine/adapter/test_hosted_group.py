@@ -38,7 +38,7 @@ def test_an_app_with_two_phase_sinks_that_names_no_group_gets_one(tmp_path):
     assert needs_group(app)
     assert group_directory(app) == tmp_path / GROUP_DIRECTORY
     use_group(app, "127.0.0.1:7000")
-    settings = runtime_of(app).settings
+    settings = runtime_of(app).context.settings
     assert (settings.coordinator, settings.coordinator_cluster) == ("127.0.0.1:7000", "onceflow")
     assert not needs_group(app)
 

@@ -95,7 +95,7 @@ def test_a_variable_replaces_the_brokers_that_the_program_names(way, monkeypatch
     monkeypatch.setenv("ONCEFLOW_BROKER", "kafka://kafka-1,kafka-2:9093")
     runtime = runtime_of(way(f"{URL}?commit_interval_ms=70"))
     assert runtime.clients.config.bootstrap_servers == "kafka-1:9092,kafka-2:9093"
-    assert runtime.settings.commit_interval_ms == 70
+    assert runtime.context.settings.commit_interval_ms == 70
 
 
 def test_the_variable_of_faust_stands_above_ours(monkeypatch):

@@ -23,12 +23,14 @@ async def test_records_of_no_agent_fail_by_the_settings_that_the_worker_starts_w
             is_read.set()
 
     runtime = runtime_of(app)
-    runtime.settings = runtime.settings.model_copy(update={"on_error": OnError.SKIP})
+    runtime.context.settings = runtime.context.settings.model_copy(
+        update={"on_error": OnError.SKIP}
+    )
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("numbers", 1)
         await driver.until(is_read.wait())
         await driver.feed("numbers", b"no number")
         await driver.feed("numbers", 2)
         await driver.settle()
-        assert driver.outputs(runtime.dead_letter_topic) == []
+        assert driver.outputs(runtime.context.dead_letter_topic) == []
     assert seen == [1, 2]

@@ -27,7 +27,7 @@ async def serve():
             app.page("/port")(port)
 
         left = []
-        runtime_of(app).leave = lambda error, code: left.append((error, code))
+        runtime_of(app).context.leave = lambda error, code: left.append((error, code))
         app.web.init_server()
         servers.append(app.web)
         await app.web.start_server()

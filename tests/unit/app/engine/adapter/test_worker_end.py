@@ -68,7 +68,7 @@ async def test_a_refused_start_ends_the_process_with_the_exit_code_of_the_error(
             raise TopologyError("three replicas on one broker")
 
     app, left = make_app(), []
-    runtime_of(app).leave = lambda error, code: left.append((str(error), code))
+    runtime_of(app).context.leave = lambda error, code: left.append((str(error), code))
     worker = Worker(app, Declaring(), override_logging=False)
     with pytest.raises(TopologyError):
         await worker.start()

@@ -157,7 +157,7 @@ async def test_a_changelog_that_may_not_be_made_is_named():
     declarations = runtime_of(app).declarations
     runtime_of(app).clients.makers = makers(made_by_others(orders=DEFAULT))
     with pytest.raises(TopologyError, match="advised-spent-changelog does not exist"):
-        await declarations.check_table_topics(runtime_of(app).sources(), {})
+        await declarations.check_table_topics(runtime_of(app).state_registry.sources(), {})
 
 
 async def test_an_aggregate_with_the_name_of_a_table_is_refused():
@@ -165,4 +165,6 @@ async def test_an_aggregate_with_the_name_of_a_table_is_refused():
     app = Program().app()
     app.windowed_aggregate("spent", 60.0)
     with pytest.raises(ConfigError, match="are named spent"):
-        await runtime_of(app).declarations.check_table_topics(runtime_of(app).sources(), {})
+        await runtime_of(app).declarations.check_table_topics(
+            runtime_of(app).state_registry.sources(), {}
+        )

@@ -52,7 +52,7 @@ def driver_of(world, **settings):
     driver = TopologyDriver(app, world.directory, sinks="real")
     driver._log = world.log = world.log or driver._log
     runtime = runtime_of(app)
-    runtime.settings = runtime.settings.model_copy(update=settings)
+    runtime.context.settings = runtime.context.settings.model_copy(update=settings)
     return driver, runtime
 
 

@@ -53,7 +53,7 @@ async def test_each_producer_shows_its_state_and_a_destroyed_one_is_left_alone(t
         await clients.replace_producer()
         assert len(made) == 2
         clients.serve()
-        text = runtime.metrics.exposition().decode()
+        text = runtime.context.metrics.exposition().decode()
         for number in (0, 1):
             assert f'rdkafka_eos_producer_epoch{{client="producer-{number}"}} 7.0' in text
 

@@ -341,7 +341,7 @@ async def test_only_agents_stand_still_whose_topic_has_a_name_that_kafka_refuses
         await driver.feed("numbers", 1)
         await driver.settle()
         assert [each.value for each in driver.outputs("out")] == [b"1"]
-        assert {"others", "c_d"}.isdisjoint(runtime_of(app).partition_counts)
+        assert {"others", "c_d"}.isdisjoint(runtime_of(app).context.partition_counts)
     assert "topic=a_b" in caplog.text
     assert "unread=['others']" in caplog.text
     assert "unread=['c_d']" in caplog.text

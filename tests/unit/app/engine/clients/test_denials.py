@@ -67,7 +67,9 @@ async def test_a_denied_request_is_sent_again(
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         await driver.feed("words", "a", key="a")
         await driver.settle()
-        monkeypatch.setattr(runtime_of(app), "leave", lambda error, _: failures.append(error))
+        monkeypatch.setattr(
+            runtime_of(app).context, "leave", lambda error, _: failures.append(error)
+        )
         is_running = True
         while len(asked) < 2 and not failures:  # noqa: ASYNC110
             await asyncio.sleep(0.005)

@@ -106,7 +106,7 @@ def with_classic_protocol(app):
     """Make rebalances as the classic protocol does: an assignment is whole, as far as it knows."""
     group, runtime = Rebalancing(app), runtime_of(app)
     classic = {"group_protocol": GroupProtocol.CLASSIC}
-    runtime.settings = runtime.settings.model_copy(update=classic)
+    runtime.context.settings = runtime.context.settings.model_copy(update=classic)
     return group
 
 
@@ -148,4 +148,4 @@ async def test_a_worker_that_is_given_nothing_is_done_with_the_rebalance(tmp_pat
         await group.revoke(*runtime_of(app).membership.assigned)
         group.assign()
         await until(lambda: not app.rebalancing)
-        assert runtime_of(app).health.ready().document["worker"] == "running"
+        assert runtime_of(app).context.health.ready().document["worker"] == "running"

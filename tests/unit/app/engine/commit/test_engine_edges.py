@@ -47,7 +47,7 @@ def worker():
 async def test_an_error_in_a_late_opening_ends_the_worker():
     runtime = worker()
     left = []
-    runtime.leave = lambda error, code: left.append((error, code))
+    runtime.context.leave = lambda error, code: left.append((error, code))
 
     def broken(_effect):
         raise RuntimeError("cannot open")

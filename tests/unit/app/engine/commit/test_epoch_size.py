@@ -27,7 +27,7 @@ def world(tmp_path):
     texts = app.Table("texts", default=str)
     driver = TableDriver(app, tmp_path).open()
     runtime = runtime_of(app)
-    runtime.settings = runtime.settings.model_copy(update={"commit_bytes": MIB})
+    runtime.context.settings = runtime.context.settings.model_copy(update={"commit_bytes": MIB})
     posted = []
     work = runtime.make_epochs().work
     runtime.inflow.inbox = SimpleNamespace(is_open=True, post=posted.append)

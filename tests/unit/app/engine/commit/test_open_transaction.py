@@ -22,7 +22,7 @@ async def test_a_worker_without_work_has_no_old_transaction(tmp_path, monkeypatc
         await driver.settle()
         runtime = runtime_of(app)
         for at_s in (30.0, 60.0):
-            monkeypatch.setattr(runtime.metrics, "_clock", lambda at_s=at_s: at_s)
+            monkeypatch.setattr(runtime.context.metrics, "_clock", lambda at_s=at_s: at_s)
             assert await app.commit(None)
             await runtime.inbox.settled.wait()
-        assert runtime.metrics._open_age_s() == 0.0
+        assert runtime.context.metrics._open_age_s() == 0.0

@@ -30,8 +30,8 @@ async def test_only_another_workers_progress_explains_it(
         runtime, failed = runtime_of(app), []
         error = OffsetOutOfRange("out of range", Partition("orders", 0), offset)
         with monkeypatch.context() as patch:
-            patch.setattr(runtime, "fail", failed.append)
+            patch.setattr(runtime.context, "fail", failed.append)
             if is_taken_over:  # The marker then names a worker other than this one.
-                patch.setattr(runtime, "incarnation", "zombie")
+                patch.setattr(runtime.context, "incarnation", "zombie")
             await runtime.membership._check_out_of_range(error)
     assert failed == ([error] if is_fatal else [])

@@ -52,7 +52,9 @@ async def test_what_was_held_back_is_not_read_before_the_rewind_that_reads_it(
     monkeypatch.setattr(MemoryTransactions, "commit_transaction", commit_when_let_go)
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         runtime = runtime_of(app)
-        runtime.settings = runtime.settings.model_copy(update={"revoke_bound_s": 60})
+        runtime.context.settings = runtime.context.settings.model_copy(
+            update={"revoke_bound_s": 60}
+        )
         epochs, poll = runtime.epochs, runtime.inflow.poll
         await driver.feed("words", "a", partition=0)
         settling = asyncio.ensure_future(driver.settle())

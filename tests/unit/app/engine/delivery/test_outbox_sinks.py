@@ -81,7 +81,7 @@ async def drive(app, tmp_path, *words, foreign=None, meanwhile=None):
 
 def sample(app, name):
     """A metric of the sink; 0 before it was measured."""
-    text = runtime_of(app).metrics.exposition().decode()
+    text = runtime_of(app).context.metrics.exposition().decode()
     line = f'{name}{{sink="lite"}} '
     found = [float(each[len(line) :]) for each in text.splitlines() if each.startswith(line)]
     return sum(found)
@@ -187,7 +187,7 @@ async def test_a_target_that_is_away_holds_nothing_up_and_gets_its_rows_later(
         sink.is_away = False
         await shown(path, "abc")
         await eventually(lambda: sample(app, "onceflow_outbox_lag"), 0)
-    text = runtime_of(app).metrics.exposition().decode()
+    text = runtime_of(app).context.metrics.exposition().decode()
     assert 'onceflow_participant_failures_total{participant="lite"}' in text
 
 

@@ -43,7 +43,9 @@ async def test_a_worker_hands_over_in_order_while_a_sink_hangs_and_goes_on(tmp_p
     async with driver:
         runtime = runtime_of(app)
         epochs = runtime.epochs
-        runtime.settings = runtime.settings.model_copy(update={"revoke_bound_s": 60})
+        runtime.context.settings = runtime.context.settings.model_copy(
+            update={"revoke_bound_s": 60}
+        )
         await driver.feed("words", "a", partition=0)
         await driver.settle()
         await driver.feed("words", "b", partition=1)

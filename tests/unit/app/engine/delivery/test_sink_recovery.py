@@ -103,7 +103,7 @@ async def recorded_by(app, driver, folder, scope, told):
         client = await closing.enter_async_context(CoordinatorClient(reaching(port)))
         await client.tell(Told(scope, "sinks", 7, told))
         runtime = runtime_of(app)
-        runtime.settings = runtime.settings.model_copy(
+        runtime.context.settings = runtime.context.settings.model_copy(
             update={"coordinator": f"127.0.0.1:{port}", "coordinator_cluster": CLUSTER}
         )
         await closing.enter_async_context(driver)
@@ -155,7 +155,7 @@ async def test_an_owner_that_left_no_branch_leaves_nothing_in_doubt_in_the_recor
         client = await closing.enter_async_context(CoordinatorClient(reaching(port)))
         await client.tell(Told(scope, "sinks", 7, begun))
         runtime = runtime_of(app)
-        runtime.settings = runtime.settings.model_copy(
+        runtime.context.settings = runtime.context.settings.model_copy(
             update={"coordinator": f"127.0.0.1:{port}", "coordinator_cluster": CLUSTER}
         )
         await closing.enter_async_context(driver)
@@ -185,11 +185,11 @@ async def test_transactions_in_the_record_stay_open_while_their_owner_may_live(
         lease = Leased("leased", "w", "host", 1, 600_000)
         await client.tell(Told(scope, "sinks", 7, [*told, lease]))
         runtime = runtime_of(app)
-        runtime.settings = runtime.settings.model_copy(
+        runtime.context.settings = runtime.context.settings.model_copy(
             update={"coordinator": f"127.0.0.1:{port}", "coordinator_cluster": CLUSTER}
         )
         await closing.enter_async_context(driver)
-        runtime.partition_counts["others"] = 1
+        runtime.context.partition_counts["others"] = 1
         driver._log.create("others", 1, {})
         held = Marker(Incarnation("holding"), CommitEpoch(8), CommitEpoch(8)).encode()
         driver._log.add([], {Partition("others", 0): Committed(0, held)})
@@ -227,7 +227,7 @@ async def test_what_an_owner_tells_after_its_record_was_settled_is_recorded(tmp_
     scope = Scope.of("memory", "sinks").scope
     begun = [Begun("dead", each, [("words", [0])], ["lite"]) for each in (3, 4)]
     async with recorded_by(app, driver, tmp_path / "group", scope, begun) as client:
-        runtime_of(app).partition_counts["others"] = 1
+        runtime_of(app).context.partition_counts["others"] = 1
         driver._log.create("others", 1, {})
         proof = Committed(0, marker(5, Handover.RELEASED).encode())
         driver._log.add([], {Partition("others", 0): proof})
@@ -270,7 +270,7 @@ async def test_a_scan_leaves_what_a_living_worker_has_prepared(tmp_path, path, f
     left_behind(path, 4, committed=3)
     app, _ = new_app(path)
     async with await worker(app, tmp_path) as driver:
-        runtime_of(app).partition_counts["others"] = 1
+        runtime_of(app).context.partition_counts["others"] = 1
         driver._log.create("others", 1, {})
         driver._log.add([], {Partition("others", 0): Committed(0, marker(3).encode())})
         assert await scan_branches(runtime_of(app).branches) == 0
@@ -308,7 +308,7 @@ async def test_a_sink_that_contradicts_kafka_ends_the_worker(
     [heuristic] = found
     assert heuristic.contradiction is contradiction
     assert heuristic.branch == BranchId(DEAD, CommitEpoch(max(shown, k)))
-    text = runtime_of(app).metrics.exposition().decode()
+    text = runtime_of(app).context.metrics.exposition().decode()
     assert "onceflow_heuristic_outcomes_total 1.0" in text
 
 
@@ -321,7 +321,7 @@ async def test_a_rebalance_keeps_no_worker_going_that_found_a_contradiction(path
         await asyncio.Event().wait()
 
     monkeypatch.setattr(runtime.ledger, "contradicted", contradicted)
-    monkeypatch.setattr(runtime, "fail", failures.append)
+    monkeypatch.setattr(runtime.context, "fail", failures.append)
     takeover = runtime.make_epochs().take_over(BeginTakeover(1, frozenset({IN_WORDS})))
     behind = BranchId(DEAD, CommitEpoch(5))
     found = bs.HeuristicFound("set back", "lite", behind, bs.Contradiction.BEHIND)
@@ -423,9 +423,9 @@ async def test_steps_tell_what_they_found(path, tmp_path):
         read = await runtime.branches.perform(bs.ReadAllMarkers())
         assert IN_WORDS in read.markers
         rows = await runtime.branches.perform(
-            bs.ReadMarkerRows(frozenset({DEAD, runtime.incarnation}))
+            bs.ReadMarkerRows(frozenset({DEAD, runtime.context.incarnation}))
         )
-        own = ("lite", runtime.incarnation)
+        own = ("lite", runtime.context.incarnation)
         assert rows == bs.MarkerRowsRead({("lite", DEAD): CommitEpoch(3), own: CommitEpoch(0)})
         refused = await runtime.branches.perform(bs.RaiseMarkers(frozenset({DEAD})))
         assert refused == bs.RaiseRefused()

@@ -38,7 +38,7 @@ async def run(tmp_path, log, sinks, word=None, stop_s=600.0):
     app, words = new_app()
     copy_into(app, words, *sinks)
     runtime = runtime_of(app)
-    runtime.settings = runtime.settings.model_copy(
+    runtime.context.settings = runtime.context.settings.model_copy(
         update={"record_bound_s": stop_s, "retry_backoff_ms": 10}
     )
     driver = TopologyDriver(app, tmp_path, sinks="real")

@@ -64,7 +64,7 @@ async def test_what_an_agent_yields_is_committed_with_the_epoch(tmp_path, path):
     runtime_of(app).epochs.two_phase.measure()
     assert sample(app, "onceflow_branches_in_doubt") == 0
     assert sample(app, "onceflow_branch_oldest_age_seconds") == 0
-    text = runtime_of(app).metrics.exposition().decode()
+    text = runtime_of(app).context.metrics.exposition().decode()
     for metric in ("onceflow_branch_prepare_seconds", "onceflow_branch_commit_seconds"):
         assert f'{metric}_count{{participant="lite"}} 2.0' in text
     assert sample(app, "onceflow_transaction_duration_seconds_count", phase="prepare") == 2
@@ -303,7 +303,9 @@ def wait_for_rows(path):
 
 async def test_many_rows_end_the_epoch_before_its_interval(tmp_path, path):
     app, words = new_app()
-    runtime_of(app).settings = runtime_of(app).settings.model_copy(update={"commit_bytes": 1 << 20})
+    runtime_of(app).context.settings = runtime_of(app).context.settings.model_copy(
+        update={"commit_bytes": 1 << 20}
+    )
 
     @app.agent(words, sink=[SqliteParticipant(path)])
     async def copy(stream):
@@ -640,11 +642,11 @@ async def test_a_superseded_worker_continues_as_a_new_incarnation(tmp_path, path
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         sink.fail = [Superseded("raised")]
         runtime = runtime_of(app)
-        first = runtime.incarnation
+        first = runtime.context.incarnation
         await feed(driver, "a")
         await driver.settle()
-        assert runtime.former_incarnations == {first}
-        assert runtime.board.document().worker.incarnation == runtime.incarnation
+        assert runtime.context.former_incarnations == {first}
+        assert runtime.context.board.document().worker.incarnation == runtime.context.incarnation
     assert committed_rows(path) == rows_of("a")
 
 

@@ -84,5 +84,5 @@ async def test_a_sink_that_lost_committed_rows_ends_the_worker_before_it_takes_m
             await driver.settle()
     assert lost.value.exit_code == 4
     assert committed_rows(path) == []
-    text = runtime_of(app).metrics.exposition().decode()
+    text = runtime_of(app).context.metrics.exposition().decode()
     assert "onceflow_heuristic_outcomes_total 1.0" in text

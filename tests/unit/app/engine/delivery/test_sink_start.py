@@ -102,7 +102,7 @@ async def test_the_group_is_told_of_what_is_lost(tmp_path, path):
     app, _ = new_app()
     runtime = runtime_of(app)
     runtime.ledger.records = told = Told()
-    branch = BranchId(runtime.incarnation, CommitEpoch(3))
+    branch = BranchId(runtime.context.incarnation, CommitEpoch(3))
     await runtime.ledger.missing([("lite", branch)], "it is lost")
     lost = ("heuristic", branch, "lite", Finding.BRANCH_MISSING, "it is lost")
     assert told.calls == [lost, ("flush",)]

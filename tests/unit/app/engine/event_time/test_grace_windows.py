@@ -151,7 +151,7 @@ async def test_results_and_late_topic_are_the_input(tmp_path):
 def metrics(app):
     """Return the worker's metrics as they are scraped."""
     runtime_of(app).measure()
-    return runtime_of(app).metrics.exposition().decode()
+    return runtime_of(app).context.metrics.exposition().decode()
 
 
 async def test_a_wrong_time_closes_nothing_and_is_counted(tmp_path):
@@ -216,7 +216,7 @@ async def test_a_partition_that_is_behind_holds_windows_back_and_is_named(tmp_pa
         await driver.settle()
         assert told(driver) == []
         runtime_of(app).measure()
-        rows = {row.topic: row for row in runtime_of(app).board.document().partitions.rows}
+        rows = {row.topic: row for row in runtime_of(app).context.board.document().partitions.rows}
         assert rows["orders"].event_time_unix_s == 5000.0
         assert rows["orders"].event_time_waits_for == "refunds[0]"
         await driver.feed("refunds", 1, key="a", timestamp=4000.0)

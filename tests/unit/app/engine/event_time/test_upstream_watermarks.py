@@ -52,7 +52,7 @@ async def test_a_source_that_is_behind_makes_nothing_late_and_is_named(tmp_path)
         await feed(driver, (0, 5000.0), (1, 1001.0))
         assert told(driver) == []
         runtime_of(app).measure()
-        rows = runtime_of(app).board.document().partitions.rows
+        rows = runtime_of(app).context.board.document().partitions.rows
         waits_for = {row.event_time_waits_for for row in rows if row.topic.endswith("repartition")}
         assert waits_for == {"orders[1]"}
         await feed(driver, (1, 1070.0))
@@ -175,7 +175,7 @@ async def test_windows_wait_for_an_agent_that_will_regroup(tmp_path):
         await driver.advance(600)
         assert told(driver) == []
         runtime_of(app).measure()
-        rows = runtime_of(app).board.document().partitions.rows
+        rows = runtime_of(app).context.board.document().partitions.rows
         assert {row.event_time_waits_for for row in rows} >= {f"agent {pass_on.name}"}
         await driver.feed("raw-orders", "a", partition=1, timestamp=1001.0)
         is_loaded.set()

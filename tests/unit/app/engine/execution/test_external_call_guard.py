@@ -73,7 +73,7 @@ def shop(**options):
 
 def assume(app, stage):
     """Give a running application a role, without another version."""
-    succession = runtime_of(app).succession
+    succession = runtime_of(app).context.succession
     succession.heard = Role(stage, "", succession.heard.number + 1)
     succession.adopt()
 
@@ -272,7 +272,7 @@ async def test_lookups_and_the_schema_registry_are_not_blocked(service, tmp_path
                 await asyncio.to_thread(registry.latest, "orders")
 
     async with standby(app, tmp_path) as driver:
-        runtime_of(app).look_up = partial(look_up, ask_owner)
+        runtime_of(app).lookup_client.look_up = partial(look_up, ask_owner)
         await driver.feed("orders", 1)
         await driver.settle()
     assert service.paths[0] == "/"
@@ -289,7 +289,7 @@ async def test_calls_can_be_permitted(permission, service, tmp_path):
             await with_aiohttp(service)
 
     async with standby(app, tmp_path) as driver:
-        runtime_of(app).succession.allows_calls = permission == "upgrade"
+        runtime_of(app).context.succession.allows_calls = permission == "upgrade"
         if permission == "cutover":
             assert "send" in vars(socket.socket)
             assume(app, Stage.SPEAKS)
@@ -337,7 +337,7 @@ async def test_ahead_is_called_only_for_records_that_this_version_processes(tmp_
             seen.put_nowait(pair)
 
     async with standby(app, tmp_path) as driver:
-        runtime_of(app).succession.limits = {Partition("orders", 0): 2}
+        runtime_of(app).context.succession.limits = {Partition("orders", 0): 2}
         await driver.feed_many("orders", [(None, number) for number in range(4)])
         assert [await seen.get(), await seen.get()] == [(0, True), (1, True)]
         assert called == [0, 1]

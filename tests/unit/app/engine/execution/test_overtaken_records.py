@@ -18,13 +18,13 @@ CLICKS = Partition("clicks", 0)
 def watch_commits(app, driver, topic):
     """Return a list that gets the committed offset, and the outputs, after each commit."""
     runtime, seen = runtime_of(app), []
-    ended = runtime.board.ended
+    ended = runtime.context.board.ended
 
     def watch(epoch):
         seen.append((runtime.inbox.machine.committed_offsets[CLICKS], len(driver.outputs(topic))))
         ended(epoch)
 
-    runtime.board.ended = watch
+    runtime.context.board.ended = watch
     return seen
 
 

@@ -114,7 +114,7 @@ async def test_a_record_that_the_other_version_dead_lettered_is_not_dead_lettere
             seen.append(number)
             await out.send(value=number)
             if len(seen) == attempts:
-                runtime_of(app).succession.left_out[ORDERS] = {0: {"book"}}
+                runtime_of(app).context.succession.left_out[ORDERS] = {0: {"book"}}
             raise ValueError(len(seen))
 
     async with TopologyDriver(app, tmp_path) as driver:

@@ -80,7 +80,7 @@ async def test_a_call_holds_only_its_partition_and_no_epoch(tmp_path):
         await driver._end_epoch()
         assert values(driver) == [["other", 1]]
         runtime.measure()
-        metrics = runtime.metrics.exposition().decode()
+        metrics = runtime.context.metrics.exposition().decode()
         assert 'onceflow_calls_running{agent="decide"} 1.0' in metrics
         assert f'{"onceflow_call_duration_seconds"}_count{{agent="decide"}} 2.0' in metrics
         why = {row.partition: row.why for row in runtime.status._partitions()}
@@ -135,7 +135,7 @@ async def test_a_failing_call_ends_its_record_by_the_policy_of_the_agent(tmp_pat
             headers = dict(letters[0].headers)
             assert b"the service is away" in headers["onceflow-error"]
             assert headers["onceflow-agent"] == b"decide"
-        metrics = runtime_of(app).metrics.exposition().decode()
+        metrics = runtime_of(app).context.metrics.exposition().decode()
         assert f'onceflow_call_failures_total{{agent="decide"}} {called.count(1)}.0' in metrics
 
 

@@ -94,7 +94,7 @@ async def test_calls_ahead_of_an_agent_wait_for_schemas_in_the_order_of_the_reco
             await driver.feed(numbers, of_number(1) + b"\x02")
             await until(lambda: inflow.schemas.why)
             await driver.feed(numbers, of_number(2) + b"\x04")
-            await until(lambda: runtime_of(app).schemas.lacking([of_number(2)]) == set())
+            await until(lambda: runtime_of(app).context.schemas.lacking([of_number(2)]) == set())
             assert called == []
             broken.clear()
             await driver.settle()

@@ -94,7 +94,7 @@ async def test_a_record_waits_for_its_time_or_as_long_as_it_may(tmp_path, caplog
         await driver._process()
         assert [at.waiting for at in inflow.held(HeldBy.TABLES)] == [2]
         app.transport.runtime.measure()
-        metrics = app.transport.runtime.metrics.exposition().decode()
+        metrics = app.transport.runtime.context.metrics.exposition().decode()
         assert 'onceflow_records_waiting{topic="a-orders"} 2.0' in metrics
         shown = {row.topic: row.why for row in app.transport.runtime.status._partitions()}
         why = "waiting for a table materialized from b-changes[0]"
@@ -114,7 +114,7 @@ async def test_a_record_waits_for_its_time_or_as_long_as_it_may(tmp_path, caplog
         driver._log.ahead_ms += 30_000
         await driver.settle()
         assert found(driver)[3:] == [[3, 5]]
-        metrics = app.transport.runtime.metrics.exposition().decode()
+        metrics = app.transport.runtime.context.metrics.exposition().decode()
         assert 'onceflow_waits_given_up_total{topic="a-orders"} 1.0' in metrics
         assert "table_wait_over topic=a-orders waited_for=['b-changes'] waited_s=30" in caplog.text
 

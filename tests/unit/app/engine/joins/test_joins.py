@@ -137,7 +137,7 @@ async def test_a_busy_key_has_small_rows_and_ends_epochs(tmp_path):
         assert commits.commits - before > 4, "one for all without a bound"
         rows = driver.outputs("shop-orders-payments-changelog")
         assert max(len(row.value or b"") for row in rows) < 3_000
-        pairs = app.transport.runtime.metrics.exposition().decode()
+        pairs = app.transport.runtime.context.metrics.exposition().decode()
         assert 'onceflow_pairs_joined_total{store="orders-payments"} 8000.0' in pairs
 
 

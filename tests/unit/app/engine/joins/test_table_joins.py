@@ -81,7 +81,7 @@ async def test_a_row_is_joined_with_the_one_that_it_names(tmp_path):
             "1": [[first, ann], [moved, bob]],
             "2": [[second, None], [second, bob], None],
         }
-        counts = runtime_of(driver._app).metrics.exposition().decode()
+        counts = runtime_of(driver._app).context.metrics.exposition().decode()
         assert 'onceflow_pairs_joined_total{store="orders-customers"} 3.0' in counts
         assert 'onceflow_joined_alone_total{store="orders-customers"} 1.0' in counts
         await driver.feed("orders", None, key="1")
@@ -121,7 +121,7 @@ async def test_what_many_rows_name_changes_for_all_of_them_over_a_kill(tmp_path,
         await driver._end_epoch()
         await driver._process()
         await driver._end_epoch()
-        counts = runtime_of(driver._app).metrics.exposition().decode()
+        counts = runtime_of(driver._app).context.metrics.exposition().decode()
         assert 'onceflow_rows_untold{store="orders-customers",task="1_0"} 1.0' in counts
         driver._left(RuntimeError("killed"), 9)
         told = [name for name, pairs in found(driver).items() if pairs[-1][1]["name"] == "Anna"]

@@ -26,7 +26,7 @@ def shop():
 
 
 def assume(app, stage, other=""):
-    succession = runtime_of(app).succession
+    succession = runtime_of(app).context.succession
     succession.heard = Role(stage, other, succession.heard.number + 1)
     succession.adopt()
 
@@ -91,17 +91,21 @@ async def test_the_role_is_shown_in_health_checks_on_the_page_and_as_a_metric(tm
     runtime = runtime_of(app)
 
     def series():
-        lines = runtime.metrics.exposition().decode().splitlines()
+        lines = runtime.context.metrics.exposition().decode().splitlines()
         return [each for each in lines if each.startswith(UPGRADE_ROLE.name)]
 
     async with TopologyDriver(app, tmp_path):
-        assert runtime.health.active().ok
-        assert 'id="role"' not in render(runtime.board.document())
+        assert runtime.context.health.active().ok
+        assert 'id="role"' not in render(runtime.context.board.document())
         assert series() == ['onceflow_upgrade_role{lineage="shop-v2",other="",role="active"} 1.0']
 
-        runtime.succession.ancestors = ("shop", "shop-v0")
+        runtime.context.succession.ancestors = ("shop", "shop-v0")
         assume(app, Stage.FOLLOWS, "shop")
-        ready, active, document = runtime.health.ready(), runtime.health.active(), runtime.board
+        ready, active, document = (
+            runtime.context.health.ready(),
+            runtime.context.health.active(),
+            runtime.context.board,
+        )
         assert (ready.ok, ready.document["role"]) == (True, "standby")
         assert (active.ok, active.document["reasons"][0]["reason"]) == (False, "not_active")
         assert document.document().other_version == "shop"

@@ -38,7 +38,10 @@ async def ended(tmp_path, monkeypatch):
     app, words, counts = make_counting()
     runtime = runtime_of(app)
     async with TopologyDriver(app, tmp_path) as driver:
-        runtime.is_guest, runtime.leave = True, partial(leave, runtime)
+        runtime.context.is_guest, runtime.context.leave = (
+            True,
+            partial(leave, runtime.context, runtime.sender, runtime.inbox),
+        )
         app._crashed = Crashed(app)
         await driver.feed(words, "good", key="a")
         await driver.settle()
@@ -62,7 +65,7 @@ async def test_an_ended_application_refuses_what_it_is_asked(ended):
     with pytest.raises(Unanswered, match="has stopped") as refused:
         await counts.lookup("good")
     assert refused.value.status == 503
-    health = runtime_of(app).health
+    health = runtime_of(app).context.health
     for verdict in (health.live(), health.ready()):
         assert not verdict.ok
         assert [each["reason"] for each in verdict.document["reasons"]] == ["fatal_error"]

@@ -190,7 +190,7 @@ async def test_one_question_looks_for_a_partition_that_moves_and_the_others_wait
     monkeypatch.setattr(queries, "workers", workers)
     monkeypatch.setattr(queries, "is_here", lambda *_: False)
     monkeypatch.setattr(queries, "judge", lambda _: Proof.OTHERS)
-    owner = runtime_of(app).incarnation
+    owner = runtime_of(app).context.incarnation
     place = WorkerPlace("other", owner, "http://other", "")
     queries.directory = Directory({owner: place}, frozenset())
     asked = [asyncio.create_task(ask(app, "spent", "ann", partition=0)) for _ in range(50)]

@@ -47,7 +47,7 @@ def lines(caplog, event):
 
 
 def sample(app, name, **labels):
-    text = runtime_of(app).metrics.exposition().decode()
+    text = runtime_of(app).context.metrics.exposition().decode()
     for family in text_string_to_metric_families(text):
         for found in family.samples:
             if found.name == name and found.labels == labels:
@@ -93,14 +93,14 @@ async def test_a_task_is_counted_in_its_state_until_it_runs(tmp_path):
     restore = tasks.restore
 
     async def watched(partitions):
-        states.append(dict(runtime.health.tasks_by_state()))
+        states.append(dict(runtime.context.health.tasks_by_state()))
         await restore(partitions)
-        states.append(dict(runtime.health.tasks_by_state()))
+        states.append(dict(runtime.context.health.tasks_by_state()))
 
     tasks.restore = watched
     async with TopologyDriver(app, tmp_path):
         assert states[:2] == [{TaskState.TAKING_OVER: 1}, {TaskState.RESTORING: 1}]
-        assert runtime.health.tasks_by_state() == {TaskState.RUNNING: 1}
+        assert runtime.context.health.tasks_by_state() == {TaskState.RUNNING: 1}
 
 
 async def test_a_worker_that_is_given_no_partition_is_ready():
@@ -108,10 +108,10 @@ async def test_a_worker_that_is_given_no_partition_is_ready():
     runtime = runtime_of(app)
     runtime.make_epochs()
     runtime.membership.hooks = SimpleNamespace(assigned=lambda _: None)
-    assert not runtime.health.ready().ok
+    assert not runtime.context.health.ready().ok
     nothing = frozenset()
     runtime.membership.on_assigned(Assignment(1, nothing, nothing, "m", "m"))
-    assert runtime.health.ready().ok
+    assert runtime.context.health.ready().ok
 
 
 async def test_a_retry_and_a_dead_letter_tell_record_and_error(tmp_path, caplog):
@@ -148,8 +148,8 @@ async def test_a_record_that_ends_at_once_tells_the_line_that_failed(
 def test_a_broken_invariant_is_told_and_counted(caplog):
     app = make_app()
     runtime = runtime_of(app)
-    runtime.leave = lambda error, code: None
-    runtime.fail(InvariantViolation("INV-EPOCH-2: text (number=3)"))
+    runtime.context.leave = lambda error, code: None
+    runtime.context.fail(InvariantViolation("INV-EPOCH-2: text (number=3)"))
     [line] = lines(caplog, LogEvent.INVARIANT_VIOLATED)
     assert line["error"] == "INV-EPOCH-2: text (number=3)"
     assert sample(app, "onceflow_invariant_violations_total") == 1

@@ -54,9 +54,9 @@ class Watched:
 
     def why(self):
         """Return what the probe says of a standstill; None if there is none."""
-        reasons = self.runtime.health.ready().document["reasons"]
+        reasons = self.runtime.context.health.ready().document["reasons"]
         found = [each["why"] for each in reasons if each["reason"] == "stands_still"]
-        shown = b"onceflow_standstill_seconds 0.0" not in self.runtime.metrics.exposition()
+        shown = b"onceflow_standstill_seconds 0.0" not in self.runtime.context.metrics.exposition()
         assert bool(found) is shown
         return found[0] if found else None
 
@@ -88,13 +88,13 @@ async def test_commits_that_are_refused_for_ever_are_told_and_end_the_worker(tmp
         await until(watched.runtime.epochs.work.has_effects)
         inbox = watched.runtime.inbox
         inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
-        await until(lambda: watched.runtime.trouble.last() is not None)
+        await until(lambda: watched.runtime.context.trouble.last() is not None)
         await until(lambda: inbox.is_open and watched.runtime.epochs.work.has_effects())
         assert watched.why() is None
         await watched.during(RED_S)
         assert "words[0] has unprocessed input and has been at offset 1" in watched.why()
         assert "last error: ILLEGAL_GENERATION" in watched.why()
-        assert watched.runtime.health.live().ok
+        assert watched.runtime.context.health.live().ok
         await watched.leaves(driver)
 
 

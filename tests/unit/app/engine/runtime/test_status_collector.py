@@ -40,7 +40,7 @@ def new_app(**options):
 
 def shown(app):
     runtime_of(app).measure()
-    return runtime_of(app).board.document()
+    return runtime_of(app).context.board.document()
 
 
 async def test_a_running_worker_shows_itself_its_partitions_and_its_epochs(tmp_path):
@@ -50,7 +50,7 @@ async def test_a_running_worker_shows_itself_its_partitions_and_its_epochs(tmp_p
         await driver.settle()
         document = shown(app)
         assert (document.worker.app, document.worker.worker_id) == ("shown", "w-1")
-        assert document.worker.incarnation == runtime_of(app).incarnation
+        assert document.worker.incarnation == runtime_of(app).context.incarnation
         assert document.state == "running"
         assert document.partitions.count == 2
         assert {row.state for row in document.partitions.rows} == {PartitionState.RUNNING}

@@ -18,7 +18,8 @@ from onceflow.testing import TopologyDriver
 
 
 def refuse(app):
-    refuse_wall_timers(runtime_of(app), "shop")
+    runtime = runtime_of(app)
+    refuse_wall_timers(runtime.context, runtime.state_registry, "shop")
 
 
 def reading(app, agent, **options):
@@ -55,7 +56,7 @@ async def test_tables_whose_keys_have_moved_to_new_partitions(monkeypatch, topic
 
     reading(app, total)
     runtime = runtime_of(app)
-    runtime.partition_counts["orders"] = 4
+    runtime.context.partition_counts["orders"] = 4
 
     async def growth(_):
         grown = {topic: Grown("id", before=2, count=4, first=2)}
@@ -73,9 +74,23 @@ async def test_tables_whose_keys_have_moved_to_new_partitions(monkeypatch, topic
     )
     if topic == "orders" and first_ms == 999:
         with pytest.raises(ConfigError, match="from before the rescale remain in orders"):
-            await refuse_moved_keys(runtime, "shop")
+            await refuse_moved_keys(
+                runtime.context,
+                runtime.state_registry,
+                runtime.graph,
+                runtime.clients,
+                runtime.declarations,
+                "shop",
+            )
     else:
-        await refuse_moved_keys(runtime, "shop")
+        await refuse_moved_keys(
+            runtime.context,
+            runtime.state_registry,
+            runtime.graph,
+            runtime.clients,
+            runtime.declarations,
+            "shop",
+        )
 
 
 async def test_an_application_that_never_ran_cannot_be_followed(tmp_path):

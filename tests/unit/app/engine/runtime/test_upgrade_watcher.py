@@ -23,7 +23,7 @@ RESTS = Role(Stage.RESTS, "shop", 3)
 @pytest.mark.parametrize("stage", [Stage.FOLLOWS, Stage.READY])
 async def test_a_role_counts_once_the_other_version_was_looked_at(monkeypatch, stage):
     runtime = runtime_of(onceflow.App("shop-v2"))
-    watch, succession = runtime.succession_watch, runtime.succession
+    watch, succession = runtime.succession_watch, runtime.context.succession
     succession.heard = succession.role = RESTS
     role, looks = Role(stage, "shop", 4), []
 
@@ -53,7 +53,7 @@ async def test_a_role_counts_once_the_other_version_was_looked_at(monkeypatch, s
 
 async def test_a_worker_becomes_active_after_the_old_version_was_removed(monkeypatch):
     runtime = runtime_of(onceflow.App("shop-v2"))
-    watch, succession = runtime.succession_watch, runtime.succession
+    watch, succession = runtime.succession_watch, runtime.context.succession
     stored = succession.heard = succession.role = Role(Stage.READY, "shop", 4)
 
     async def end_offsets(partitions):
@@ -98,15 +98,15 @@ async def test_an_old_version_leaves_the_input_that_no_agent_has_begun(tmp_path)
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed_many("clicks", [(None, number) for number in range(100)])
         await until(lambda: counted)
-        runtime.succession.heard = Role(Stage.FINISHES, "shop-v2", 1)
+        runtime.context.succession.heard = Role(Stage.FINISHES, "shop-v2", 1)
         goes_on.set()
         await driver._end_epoch()
         undelivered = ["the delivery of output to topics and sinks"]
         work = runtime.epochs.work
-        await until(lambda: runtime.inbox.is_open and work.unfinished() == undelivered)
+        await until(lambda: runtime.inbox.is_open and work.standby.unfinished() == undelivered)
         committed = runtime.inbox.machine.committed_offsets[Partition("clicks", 0)]
         assert committed == len(counted) < 100
-        runtime.succession.heard = ALONE
+        runtime.context.succession.heard = ALONE
         await driver.settle()
         assert counted == [*range(100)]
 

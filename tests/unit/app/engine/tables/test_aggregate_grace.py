@@ -84,7 +84,7 @@ async def test_what_is_late_for_some_windows_counts_in_the_others(tmp_path):
             },
         ]
         runtime_of(app).measure()
-        metrics = runtime_of(app).metrics.exposition().decode()
+        metrics = runtime_of(app).context.metrics.exposition().decode()
         assert 'onceflow_late_records_total{store="totals"} 2.0' in metrics
 
 

@@ -77,7 +77,7 @@ async def test_sessions_go_on_after_a_restart_and_are_shown(tmp_path):
         await clicked(first, 1000.0)
         await clicked(first, 1002.0, key="bob")
         app = first._app
-        [visits] = runtime_of(app).aggregates
+        [visits] = runtime_of(app).state_registry.aggregates
         source = StateSource("visits", visits.changelog_topic_name, shape_of(visits), (0,))
         records = first.outputs(visits.changelog_topic_name)
         rows = rows_of(source, 0, [([each.key], [each.value]) for each in records], 9)
@@ -159,7 +159,7 @@ async def test_a_record_with_which_a_sum_has_no_room_is_given_up(windows, large,
 async def test_a_topic_with_another_number_of_partitions_is_refused(tmp_path):
     """Although the partition with that number is here: a key would be in two of them."""
     app = make_app()
-    [visits] = runtime_of(app).aggregates
+    [visits] = runtime_of(app).state_registry.aggregates
 
     @app.agent(app.topic("views", key_type=str, value_serializer="json", partitions=2))
     async def follow_views(stream):

@@ -91,7 +91,7 @@ async def test_what_was_replaced_goes_when_nobody_asks_any_more(tmp_path):
         assert await ask(driver, "a", 1030) == [2]
         assert await ask(driver, "a", 1029) == []
         assert len(driver.outputs("shop-dead-letter")) == 1
-        metrics = app.transport.runtime.metrics.exposition().decode()
+        metrics = app.transport.runtime.context.metrics.exposition().decode()
         assert 'onceflow_late_lookups_total{store="prices"} 1.0' in metrics
 
 

@@ -601,7 +601,7 @@ async def test_agents_that_gave_up_records_lately_are_named(tmp_path, monkeypatc
 
     assert [each.level for each in await findings()] == [Level.OK]
     driver = await world.live(("orders", 1, 1000), ("orders", 2, 1001))
-    [on_page] = driver._runtime.board.document().failing_agents.rows
+    [on_page] = driver._runtime.context.board.document().failing_agents.rows
     assert (on_page.agent, on_page.records, on_page.last_error) == (
         "shop.ship",
         2,

@@ -161,6 +161,6 @@ async def test_values_of_a_topic_with_a_schema_are_written_with_it():
     record = await lines.record(Line(1, json.dumps({"id": 1, "customer": "ann"})))
     assert record.key == b"ann"
     assert record.value[:1] == b"\0"
-    assert decoded(runtime_of(app).schemas, record.value) == {"id": 1, "customer": "ann"}
+    assert decoded(runtime_of(app).context.schemas, record.value) == {"id": 1, "customer": "ann"}
     with pytest.raises(ConfigError, match=r"Line 2 does not match the schema of orders"):
         await lines.record(Line(2, '{"id": "one", "customer": "ann"}'))

@@ -1,0 +1,35 @@
+"""Gives objects that Faust or the user instantiates access to the engine of their app.
+
+Tables, topics and codecs receive only the app, so they look up their collaborators here, by type.
+All other components receive theirs as constructor arguments in `runtime.wiring`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol, TypeVar, cast
+
+if TYPE_CHECKING:
+    from faust.types import AppT
+
+_Component = TypeVar("_Component")
+
+
+class Components(dict[type, object]):
+    """The components of one app's engine that can be looked up, by their class."""
+
+    def register(self, *components: object) -> None:
+        """Make components available under their own classes."""
+        self.update({type(component): component for component in components})
+
+    if TYPE_CHECKING:
+
+        def __getitem__(self, kind: type[_Component]) -> _Component: ...
+
+
+class _EngineTransport(Protocol):
+    components: Components
+
+
+def components_of(app: AppT) -> Components:
+    """Return the components of an app whose broker is ``onceflow://``."""
+    return cast("_EngineTransport", app.transport).components

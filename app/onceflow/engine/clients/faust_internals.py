@@ -1,0 +1,40 @@
+"""Typed access to the private attributes of Faust and mode that the engine's lower layers need."""
+
+# pyright: reportPrivateUsage=false
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping, MutableSequence
+
+    from faust import App, Table
+    from faust.types import AppT, ModelT
+    from mode import Worker
+
+
+def model_fields(model: type[ModelT]) -> Mapping[str, type]:
+    """Return the annotation of each field of a Faust model, by field name."""
+    return model._options.fields or {}
+
+
+def app_tasks(app: AppT) -> MutableSequence[Callable[[], Awaitable[object]]]:
+    """Return the app's own list of its ``task``, ``timer`` and ``crontab`` functions."""
+    return cast("App", app)._app_tasks
+
+
+def mark_crashed(app: AppT, error: BaseException) -> None:
+    """Mark the app and its services as crashed, without logging and without affecting a parent."""
+    app._crash(error)
+
+
+def relative_now(table: Table) -> float:
+    """Return the time that a table uses for ``now()``, in seconds since the Unix epoch."""
+    return table._relative_now()
+
+
+def runs_event_loop(worker: Worker) -> bool:
+    """Return whether a mode worker runs the event loop itself, as ``faust worker`` does."""
+    return worker._starting_fut is not None
