@@ -27,7 +27,7 @@ from functools import lru_cache
 from itertools import chain
 from logging import Logger
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 
 from faust.types import AgentT, AppT, ModelT, TopicT
@@ -213,7 +213,7 @@ def _read_grouping(call: ast.Call, known: dict[str, Any], found: Mentioned) -> N
     if name is None and call.args:
         key = _constant(call.args[0], known)
         # A field of a record, as in Order.customer, has the name.
-        name = getattr(key, "ident", None)
+        name = cast("FieldDescriptorT", key).ident if hasattr(key, "ident") else None
     partitions = _constant(keywords.get("partitions"), known)
     if not isinstance(name, str) or ("partitions" in keywords and not isinstance(partitions, int)):
         found.has_unknown_groups = True

@@ -45,10 +45,7 @@ class Causes(NamedTuple):
 class DeclaredTable(Protocol):
     """The properties of a table from which the graph derives its edges."""
 
-    @property
-    def name(self) -> str:
-        """The name of the table."""
-        ...
+    name: str
 
     @property
     def followed(self) -> frozenset[str]:
