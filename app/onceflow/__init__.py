@@ -33,11 +33,10 @@ Internal:
 
 from __future__ import annotations
 
-import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from onceflow.legacy_imports import FormerModules
+from onceflow_consensus import legacy_imports
 
 if TYPE_CHECKING:
     from onceflow.columns.batch import RecordBatch
@@ -71,7 +70,7 @@ _HOMES = {
 }
 
 
-sys.meta_path.append(FormerModules())
+legacy_imports.install(__name__)
 
 
 def __getattr__(name: str) -> Any:

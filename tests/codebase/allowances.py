@@ -86,3 +86,13 @@ CHANGED_SURFACE: dict[str, str] = {
     "variable ONCEFLOW_SESSION_TIMEOUT_MS": "the setting is there; only the demo names it no more",
 }
 """What a ``surface*.json`` has and today's version has not, or has otherwise."""
+
+REWRITTEN_DEFINITIONS: dict[str, str] = {
+    "onceflow.engine.app:App": "it has grown to many times its size",
+    "onceflow.engine.router:Router": "likewise",
+    "onceflow.engine.configured:S": "a type variable, which looks like all others",
+    "onceflow.observe.member_catalogue:MEMBER_INFO": "metrics are declared in a shorter form",
+    "onceflow.observe.member_catalogue:MEMBER_NUMBERS": "likewise",
+    "onceflow.operate.dead_letters:HEADERS": "the header names are written differently",
+}
+"""Released names whose targets were reviewed, because the source alone does not identify them."""

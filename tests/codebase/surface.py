@@ -27,7 +27,6 @@ from typer.main import get_command
 import onceflow
 from codebase.sources import ROOT, production
 from onceflow import cli, errors
-from onceflow.legacy_imports import present_names
 from onceflow.observe.catalogue import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
 from onceflow.observe.health import Reason
 from onceflow.observe.log_events import LogEvent
@@ -211,7 +210,7 @@ def operating() -> Iterator[str]:
 
 
 def around() -> Iterator[str]:
-    """Targets of make, variables of the containers, and modules, also by their former names."""
+    """Targets of make, variables of the containers, and the public modules."""
     makefile = (ROOT / "Makefile").read_text("utf-8")
     yield from (f"make {name}" for name in re.findall(r"^([a-z-]+):.*##", makefile, re.MULTILINE))
     yield from (
@@ -221,8 +220,7 @@ def around() -> Iterator[str]:
     for path in (path for path in (ROOT / "docker").iterdir() if path.is_file()):
         names = re.findall(r"\$\{([A-Z_]+)|\b(ONCEFLOW_[A-Z_]+)", path.read_text("utf-8"))
         yield from (f"docker/{path.name} {one or other}" for one, other in names)
-    modules = {module.name for module in production()} | present_names().keys()
-    yield from (f"module {name}" for name in modules)
+    yield from (f"module {name}" for name in MODULES)
 
 
 def offered(found: Surface) -> Surface:

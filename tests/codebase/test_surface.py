@@ -6,10 +6,9 @@ import json
 from typing import TYPE_CHECKING
 
 from codebase.allowances import CHANGED_SURFACE
-from codebase.sources import expect_none, production
+from codebase.sources import expect_none
 from codebase.surface import KEPT, Surface, surface, written
 from corpus.catalogue import RELEASES
-from onceflow.legacy_imports import present_names
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -57,16 +56,6 @@ def test_what_an_earlier_version_offered_is_there():
 
 def test_the_surface_of_the_last_release_is_kept():
     assert KEPT.with_name(f"surface-{RELEASES[-1]}.json").exists()
-
-
-def test_former_names_of_modules_lead_to_present_ones():
-    modules = {module.name for module in production()}
-    expect_none(
-        f"{former} = {name}"
-        for former, present in present_names().items()
-        for name in present
-        if former in modules or name not in modules
-    )
 
 
 def test_changes_that_break_programs_are_recognised():

@@ -55,8 +55,10 @@ def test_help_of_commands_imports_neither_engine_nor_group():
         for noun in NOUNS.values():
             import_module(noun.module)
     """
-    heavy = {*FAUST, *HEAVY, "onceflow_consensus"} - {"pydantic"}  # of the settings
-    assert not imported_by(program) & heavy
+    imported = imported_by(program)
+    assert not imported & ({*FAUST, *HEAVY} - {"pydantic"})  # of the settings
+    consensus = {name for name in imported if name.startswith("onceflow_consensus.")}
+    assert consensus == {"onceflow_consensus.legacy_imports"}
 
 
 def test_a_worker_imports_what_its_application_uses():

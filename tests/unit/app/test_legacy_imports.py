@@ -1,24 +1,77 @@
-"""Programs of earlier versions import modules that have moved since."""
+"""Programs written for earlier releases import modules and names that have changed since."""
 
 from __future__ import annotations
 
-import importlib
+import pickle
+import subprocess
+import sys
+from importlib import import_module
 
 import pytest
 
-from onceflow.cli import record_output
-from onceflow.legacy_imports import present_names
+import onceflow
+from onceflow_consensus.legacy_imports import legacy_names
 
 
-def test_a_former_module_has_what_it_had():
-    former = importlib.import_module("onceflow.cli.dlq_shown")
-    assert former.print_letters is record_output.print_letters
-    with pytest.raises(AttributeError, match=r"dlq_shown.* no longer has an attribute 'sing'"):
-        former.sing  # noqa: B018
+def run_python(program: str) -> None:
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
-def test_every_former_module_is_gone_and_led_to_modules_of_today():
-    for former, present in present_names().items():
-        assert former not in present
-        for each in present:
-            assert importlib.util.find_spec(each).origin.endswith(".py"), each
+def current_object(module: str, name: str) -> object:
+    target, new_name = legacy_names(module)[name]
+    return vars(import_module(target))[new_name]
+
+
+def test_a_moved_class_is_the_same_object():
+    assert import_module("onceflow.engine.app").App is onceflow.App
+
+
+def test_a_pickle_with_an_old_path_loads():
+    assert pickle.loads(b"conceflow.engine.app\nApp\n.") is onceflow.App
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("onceflow.engine.epochs", "Epochs"),  # moved and renamed
+        ("onceflow.kafka.statistics", "PartitionStatistics"),  # renamed within its module
+        ("onceflow.sinks.postgresql", "PostgreSQL"),  # the module is now a package
+        ("onceflow.engine.records.dead_letters", "DeadLetters"),  # the package is gone
+        ("onceflow.engine.app", "Settings"),  # the module only imported it
+    ],
+)
+def test_an_old_name_resolves(module, name):
+    assert getattr(import_module(module), name) is current_object(module, name)
+
+
+def test_a_removed_name_does_not_resolve_to_a_namesake():
+    module = import_module("onceflow.cli.progress")
+    with pytest.raises(AttributeError, match=r"no longer has 'Progress'.*removed"):
+        module.Progress  # noqa: B018
+
+
+def test_unknown_names_and_modules_fail_as_usual():
+    for module in ("onceflow.engine.app", "onceflow.limits"):
+        with pytest.raises(AttributeError, match=f"module '{module}' has no attribute 'sing'"):
+            import_module(module).sing  # noqa: B018
+    for module in ("onceflow.sing", "onceflow.engine.records.sing"):
+        with pytest.raises(ModuleNotFoundError):
+            import_module(module)
+
+
+def test_old_modules_can_be_imported_in_every_form():
+    run_python(
+        "from onceflow.decisions import epoch_events\n"
+        "from onceflow.engine.records import dead_letters\n"
+        "import onceflow.engine.records.event\n"
+        "from onceflow.engine.app import *\n"
+        "assert App is onceflow.App and onceflow.engine.records.event.RecordEvent\n"
+    )
+
+
+def test_the_consensus_package_resolves_old_names_without_onceflow():
+    run_python(
+        "import sys\n"
+        "from onceflow_consensus.transport.requests import decode_hello\n"
+        "assert 'onceflow' not in sys.modules\n"
+    )

@@ -1,0 +1,128 @@
+"""Keeps the module paths and top-level names of earlier releases importable.
+
+Each package that calls `install` has a generated table, ``legacy_names.txt``. It has a section for
+every released module that no longer exists or has lost a name::
+
+    [onceflow.cli.dlq_shown]
+    onceflow.cli.record_output: print_rows print_letters=print_dead_letters
+    removed: document_of_list
+
+A line lists the names that are now in one module, as ``old=new`` if they were renamed. The table
+is read only when a module or a name is not found, and only listed names resolve, so an old name
+never leads to an unrelated object of the same name.
+
+Both packages use this module. It is here because ``onceflow_consensus`` must not import
+``onceflow``.
+"""
+
+from __future__ import annotations
+
+import sys
+from functools import cache, partial
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader, SourcelessFileLoader
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+TABLE_FILE = "legacy_names.txt"
+REMOVED = "removed"
+"""Takes the place of the module in a line of names whose objects no longer exist."""
+
+
+def install(package: str) -> None:
+    """Resolve old names in the modules of a top-level package that are imported from now on."""
+    # Import hooks of other libraries, such as pytest's, keep their precedence.
+    sys.meta_path.insert(sys.meta_path.index(PathFinder), _LegacyFinder(package))
+
+
+def legacy_names(module: str) -> dict[str, tuple[str, str]] | None:
+    """Return the current module and name for each old name; None if the module is not listed."""
+    table = _read_table(module.partition(".")[0])
+    _, header, rest = table.partition(f"\n[{module}]\n")
+    if not header:
+        return None
+    names: dict[str, tuple[str, str]] = {}
+    for line in rest.partition("[")[0].splitlines():
+        target, _, entries = line.partition(": ")
+        for entry in entries.split():
+            old, _, new = entry.partition("=")
+            names[old] = target, new or old
+    return names
+
+
+def resolve_name(module: str, name: str) -> Any:
+    """Return the object that a module of an earlier release had under this name.
+
+    Raises:
+        AttributeError: No release had the name, or its object no longer exists.
+    """
+    # The import system probes for `__path__` in every `from` statement: do not search the table.
+    names = None if name.startswith("_") else legacy_names(module)
+    if not names or name not in names:
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    target, new_name = names[name]
+    if target == REMOVED:
+        raise AttributeError(
+            f"module {module!r} no longer has {name!r}: it was internal and has been removed"
+        )
+    return getattr(import_module(target), new_name)
+
+
+@cache
+def _read_table(package: str) -> str:
+    with open(f"{sys.modules[package].__path__[0]}/{TABLE_FILE}", encoding="utf-8") as file:  # noqa: PTH123 - pathlib is slow to import
+        return file.read()
+
+
+def _create_module(spec: ModuleSpec) -> ModuleType:
+    """Create an empty module whose missing attributes are looked up in the table."""
+    module = ModuleType(spec.name)
+    module.__dict__["__getattr__"] = partial(resolve_name, spec.name)
+    return module
+
+
+class _SourceLoader(SourceFileLoader):
+    create_module = staticmethod(_create_module)  # pyright: ignore[reportAssignmentType]
+
+
+class _BytecodeLoader(SourcelessFileLoader):
+    create_module = staticmethod(_create_module)  # pyright: ignore[reportAssignmentType]
+
+
+class _FormerModuleLoader(_SourceLoader):
+    """Loads a module that no longer has a file."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        names = legacy_names(self.name) or {}
+        module.__dict__["__all__"] = [old for old, new in names.items() if new[0] != REMOVED]
+
+
+class _LegacyFinder:
+    """Finds the modules of one package: current ones as Python does, former ones in the table."""
+
+    def __init__(self, package: str) -> None:
+        self._package = package
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None, /
+    ) -> ModuleSpec | None:
+        if not fullname.startswith(f"{self._package}."):
+            return None
+        spec = PathFinder.find_spec(fullname, path, target)
+        if spec is None or spec.origin is None:
+            # Without an origin it is only a directory, such as one with a leftover `__pycache__`.
+            return self._find_former_module(fullname) or spec
+        if type(spec.loader) is SourceFileLoader:
+            spec.loader = _SourceLoader(fullname, spec.origin)
+        elif type(spec.loader) is SourcelessFileLoader:
+            spec.loader = _BytecodeLoader(fullname, spec.origin)
+        return spec
+
+    def _find_former_module(self, name: str) -> ModuleSpec | None:
+        if legacy_names(name) is None:
+            return None
+        is_package = f"\n[{name}." in _read_table(self._package)
+        return ModuleSpec(name, _FormerModuleLoader(name, ""), is_package=is_package)
