@@ -33,7 +33,7 @@ extra_css:
 
 plugins:
   - search:
-      # Also split at punctuation, but not at underscores: record_bound_s is one word.
+      # Also split at punctuation, but not at underscores: record_timeout_s is one word.
       separator: '[\s\-,:;=/()\[\]`"]+|\.(?!\d)'
 
 markdown_extensions:

@@ -62,7 +62,7 @@ x-member: &member
 x-worker: &worker
   <<: *onceflow
   command: [worker, "onceflow.demo.app:app"]
-  # Longer than twice record_bound_s, the maximum time for draining.
+  # Longer than twice record_timeout_s, the maximum time for draining.
   stop_grace_period: 40s
   mem_limit: 1g
   cpus: 1.0

@@ -103,7 +103,7 @@ class HistoryGone(RecordError):
 
 
 class ProcessingError(RecordError):
-    """An agent or a callback raised, or exceeded the processing timeout ``record_bound_s``."""
+    """An agent or a callback raised, or exceeded the processing timeout ``record_timeout_s``."""
 
 
 class RowsRefused(RecordError):

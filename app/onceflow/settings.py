@@ -4,8 +4,8 @@ Precedence is arguments, then the environment (``ONCEFLOW_*``), then the file (`
 then the default. ``Settings.load`` takes all of them as inputs and reads nothing else, so that the
 same inputs give the same settings. The query string of a broker URL counts as arguments.
 
-This is the only module that imports pydantic. It must never import a room above it: the rooms are
-handed plain values or a ``Settings``.
+This is the only module that imports pydantic. It must never import a package above it: those
+receive plain values or a ``Settings``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import difflib
 import inspect
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from itertools import pairwise
 from pathlib import Path
@@ -48,6 +48,16 @@ BROKER_VARIABLE = "ONCEFLOW_BROKER"
 FAUST_BROKER_VARIABLE = "BROKER_URL"
 KAFKA_PREFIX = "kafka."
 KAFKA_PORT = 9092
+ALIASES: Mapping[str, str] = {
+    "record_timeout_s": "record_bound_s",
+    "revoke_timeout_s": "revoke_bound_s",
+    "shadow_calls": "silent_calls",
+    "state_history": "keep_past",
+    "verify_state_history": "verify_past",
+}
+"""The preferred names of settings, each with the original name of its field. Every source accepts
+both. The attributes of `Settings` and the output of ``onceflow config`` keep the original ones."""
+PREFERRED_NAMES = {original: alias for alias, original in ALIASES.items()}
 
 _PORT_MAX = 65_535
 _MIB = 1024 * 1024
@@ -158,7 +168,7 @@ class Settings(BaseModel):
     commit_interval_max_ms: Annotated[int, Field(ge=1, le=60_000)] = 2_000
     """Upper limit of the adaptive commit interval, in milliseconds. The interval grows while agents
     always have input and commits take more than a tenth of the time, but never beyond
-    record_bound_s. Set it equal to commit_interval_ms for a fixed interval."""
+    record_timeout_s. Set it equal to commit_interval_ms for a fixed interval."""
 
     commit_early_ms: Annotated[int, Field(ge=1, le=60_000)] = 20
     """Minimum milliseconds between two commits when the worker commits early because no input is
@@ -175,7 +185,7 @@ class Settings(BaseModel):
 
     on_error: OnError = OnError.RETRY
     """Error policy for a record that cannot be deserialized, makes an agent raise, or exceeds
-    record_bound_s. "retry" retries it and then applies on_retries_exhausted, "wait" retries it
+    record_timeout_s. "retry" retries it and then applies on_retries_exhausted, "wait" retries it
     indefinitely, "dead_letter" writes it to the dead-letter queue, "stop" stops the worker, and
     "skip" drops it. An agent can override this setting."""
 
@@ -318,7 +328,7 @@ class Settings(BaseModel):
     verify_past: Literal["on", "off"] = "on"
     """Whether "onceflow replay", "audit" and "state --at" scan the changelogs for signs that Kafka
     has removed values that they need. With "off" they trust the present topic settings, and can
-    show wrong values if keep_past was raised or min.compaction.lag.ms was once lower."""
+    show wrong values if state_history was raised or min.compaction.lag.ms was once lower."""
 
     coordinator: str | None = None
     """Client addresses of the coordinator cluster, which logs the transactions of two-phase-commit
@@ -405,16 +415,16 @@ class Settings(BaseModel):
         sources: dict[str, Source] = {}
         layers = (
             (Source.FILE, _read_file(file)),
-            (Source.ENVIRONMENT, _read_environment(environ, cls.model_fields)),
+            (Source.ENVIRONMENT, _read_environment(environ, SETTING_NAMES)),
             (Source.ARGUMENT, arguments),
         )
         for source, layer in layers:
-            for name, value in layer.items():
+            for name, value in resolve_aliases(layer, source).items():
                 if name.startswith(KAFKA_PREFIX):
                     options[name.removeprefix(KAFKA_PREFIX)] = value
                     sources[name] = source
                 elif name not in cls.model_fields:
-                    raise ConfigError(_unknown(name, source, cls.model_fields))
+                    raise ConfigError(_unknown(name, source, SETTING_NAMES))
                 elif name == "kafka":
                     for option, setting in _flat(value, source).items():
                         options[option] = setting
@@ -471,9 +481,9 @@ class Settings(BaseModel):
     def _check_together(self) -> Self:
         if self.commit_interval_ms > self.record_bound_s * 1000:
             raise ValueError(
-                "commit_interval_ms must not exceed record_bound_s: a transaction can stay open "
-                "for one commit interval plus one slow record, and it times out after twice "
-                "record_bound_s"
+                "commit_interval_ms must not exceed record_timeout_s (record_bound_s): a "
+                "transaction can stay open for one commit interval plus one slow record, and it "
+                "times out after twice record_timeout_s"
             )
         if self.run_records > self.in_flight_records:
             raise ValueError("run_records must not exceed in_flight_records")
@@ -539,6 +549,8 @@ class Settings(BaseModel):
     def explain(self) -> list[Explained]:
         """Every effective setting with its source and meaning, secrets masked, in stable order."""
         docs = _docs()
+        for name in docs.keys() & PREFERRED_NAMES.keys():
+            docs[name] += f" The preferred name of this setting is {PREFERRED_NAMES[name]}."
         rows = [
             Explained(
                 name, _shown(name, self.__dict__[name]), self.source(name), docs.get(name, "")
@@ -552,7 +564,7 @@ class Settings(BaseModel):
                 str(self.transaction_timeout_ms),
                 Source.DERIVED,
                 "Transaction timeout: the milliseconds after which Kafka aborts an open "
-                "transaction. It is always twice record_bound_s and cannot be set.",
+                "transaction. It is always twice record_timeout_s and cannot be set.",
             )
         )
         rows.extend(
@@ -565,6 +577,28 @@ class Settings(BaseModel):
             for option, value in sorted(self.kafka.items())
         )
         return rows
+
+
+SETTING_NAMES = (*Settings.model_fields, *ALIASES)
+"""Every name under which a setting can be given."""
+
+
+def resolve_aliases(
+    values: Mapping[str, object], source: Source, aliases: Mapping[str, str] = ALIASES
+) -> dict[str, object]:
+    """Return the values of one source with each alias replaced by the original name.
+
+    Raises:
+        ConfigError: Both names of a setting are given, with different values.
+    """
+    for alias, original in aliases.items():
+        if alias in values and original in values and values[alias] != values[original]:
+            raise ConfigError(
+                f"{alias} = {values[alias]!r} conflicts with {original} = {values[original]!r} "
+                f"({source}): they are two names for the same setting. Nothing was started. "
+                f"Keep only {alias}."
+            )
+    return {aliases.get(name, name): value for name, value in values.items()}
 
 
 def settings_file(environ: Mapping[str, str], directory: Path) -> Path | None:
@@ -592,7 +626,7 @@ def url_arguments(url: str) -> dict[str, object]:
         if name in found:
             raise ConfigError(f"The broker URL sets {name} twice. Remove one of the values.")
         found[name] = value
-    return found
+    return resolve_aliases(found, Source.ARGUMENT)
 
 
 def host_port(host: str, port: int) -> str:
@@ -619,7 +653,7 @@ def bootstrap_of(broker: str) -> str:
     return ",".join(servers)
 
 
-def _read_environment(environ: Mapping[str, str], names: Mapping[str, object]) -> dict[str, object]:
+def _read_environment(environ: Mapping[str, str], names: Sequence[str]) -> dict[str, object]:
     found: dict[str, object] = {}
     options: dict[str, object] = {}
     for variable, raw in environ.items():
@@ -700,10 +734,10 @@ def _parse_address(value: str) -> HttpAddress:
     return HttpAddress(host.strip("[]"), int(port))
 
 
-def _unknown(name: str, source: Source, names: Mapping[str, object]) -> str:
+def _unknown(name: str, source: Source, names: Sequence[str]) -> str:
     similar = difflib.get_close_matches(name, names, n=1)
     hint = (
-        f"Did you mean {similar[0]}?"
+        f"Did you mean {PREFERRED_NAMES.get(similar[0], similar[0])}?"
         if similar
         else ("Run 'onceflow config --explain' to list all settings.")
     )
@@ -720,7 +754,8 @@ def _explain_errors(error: ValidationError, sources: Mapping[str, Source]) -> st
         is_told = name not in {"kafka", "settings"} and not _SECRET.search(name) and "@" not in said
         given = f" = {said}" if is_told else ""
         where = f" ({sources[name]})" if name in sources else ""
-        lines.append(f"{name}{given}{where}: {reason}")
+        alias = f" (also named {PREFERRED_NAMES[name]})" if name in PREFERRED_NAMES else ""
+        lines.append(f"{name}{given}{where}: {reason}{alias}")
     return "Invalid settings; nothing was started. Fix the following:\n  " + "\n  ".join(lines)
 
 

@@ -30,7 +30,7 @@ spec:
       labels: *labels
       annotations: { prometheus.io/scrape: "true", prometheus.io/port: "9464" }
     spec:
-      # Longer than twice record_bound_s, the maximum time for draining. SIGTERM drains the worker,
+      # Longer than twice record_timeout_s, the maximum time for draining. SIGTERM drains the worker,
       # so no preStop hook is needed.
       terminationGracePeriodSeconds: 45
       enableServiceLinks: false

@@ -198,7 +198,7 @@ groups:
           summary: "{{ $labels.app }}: more than 5% of transactions are aborted or fenced"
           runbook_url: app/docs/alerts.md#onceflowabortratiohigh
 
-      # Well above record_bound_s (15 s) and below the transaction timeout (30 s), at which the
+      # Well above record_timeout_s (15 s) and below the transaction timeout (30 s), at which the
       # brokers abort the transaction.
       - alert: OnceflowTransactionOpenLong
         expr: max_over_time(onceflow_transaction_open_age_seconds[2m]) > 20

@@ -58,7 +58,12 @@ PAGES = (
         "Application",
         "An `App` declares everything that an onceflow application consists of. Its constructor "
         "also accepts all [settings](settings.md).",
-        (Class(":App", "topic agent Table Timers join group_by windowed_aggregate is_silent"),),
+        (
+            Class(
+                ":App",
+                "topic agent Table Timers join group_by windowed_aggregate is_shadow is_silent",
+            ),
+        ),
     ),
     Page(
         "api-streams.md",
@@ -76,8 +81,8 @@ PAGES = (
                 "events batches take take_events take_with_timestamp noack_take group_by through "
                 "echo clone combine",
             ),
-            returned("engine.records.event:RecordEvent", "idempotency_key ack"),
-            returned("engine.records.event:AheadEvent", "idempotency_key idempotency_keys"),
+            returned("engine.execution.event:RecordEvent", "idempotency_key ack"),
+            returned("engine.execution.event:AheadEvent", "idempotency_key idempotency_keys"),
             returned(
                 "engine.adapter.agent:Agent",
                 "add_sink ask ask_nowait map kvmap join kvjoin cancel restart test_context stream",
@@ -105,8 +110,8 @@ PAGES = (
             returned("engine.tables.set_table:SetGlobalTable"),
             returned("engine.tables.timers:Timers", "set cancel"),
             returned("engine.tables.timers:Timer"),
-            returned("engine.stores.lookups:Found"),
-            returned("engine.stores.lookups:FoundRow"),
+            returned("engine.stores.query_lookup:Found"),
+            returned("engine.stores.query_lookup:FoundRow"),
         ),
     ),
     Page(
@@ -120,7 +125,7 @@ PAGES = (
             Class(":Windows"),
             Class(":Sessions"),
             Class(":Output"),
-            returned("columns.spec:ChangedWindows", "to_arrow"),
+            returned("columns.aggregate_spec:ChangedWindows", "to_arrow"),
         ),
     ),
     Page(
@@ -259,6 +264,46 @@ def introduction(page: Page) -> list[str]:
     return [linked(markdown.paragraphs(page.introduction), "")]
 
 
+PUBLIC_MODULES = {
+    "onceflow": "",
+    "onceflow.sinks": "",
+    "onceflow.testing": "",
+    "onceflow.errors": "The classes in [Exceptions](exceptions.md)",
+    "onceflow.settings": "`Settings`, whose fields are the [settings](settings.md)",
+    "onceflow_consensus.client": "",
+    "onceflow_consensus.kv": "`Get`, `Put`, `decode_response`, `encode_command`, `encode_query`",
+    "onceflow_consensus.transport.addresses": "`parse_address`",
+}
+"""Public modules with a description of their names; "" stands for the names in ``__all__``."""
+
+
+def public_api_section() -> list[str]:
+    """Return the section that lists the public modules, including those of documented classes."""
+    names = {
+        module: text or ", ".join(f"`{name}`" for name in import_module(module).__all__)
+        for module, text in PUBLIC_MODULES.items()
+    }
+    imported = [each for each in CLASSES if each.is_imported]
+    for module in {each.module for each in imported} - names.keys():
+        names[module] = ", ".join(f"`{each.name}`" for each in imported if each.module == module)
+    return [
+        "## What is public",
+        markdown.paragraphs(
+            "The public API consists of everything that the manual of any release documents, and "
+            "of the names that the public packages export. Public names keep working in later "
+            "releases. These are the names that a program can import:"
+        ),
+        markdown.table(("Module", "Names"), [(f"`{key}`", names[key]) for key in sorted(names)]),
+        markdown.paragraphs(
+            "All other modules, names and members are internal and can change in any release. "
+            "If a program imports an internal module or top-level name of the releases up to "
+            "c43723ae, it gets the object under its current name, or an error if the object was "
+            "removed. The members and signatures of such objects are not preserved, and assigning "
+            "to an old name has no effect on onceflow."
+        ),
+    ]
+
+
 def index() -> str:
     parts = [
         "# Python API",
@@ -277,7 +322,7 @@ def index() -> str:
             for each in page.classes
         ]
         parts += [f"## [{page.title}]({page.file})", markdown.table(("Class", "Summary"), rows)]
-    return markdown.page(*parts)
+    return markdown.page(*parts, *public_api_section())
 
 
 def pages() -> dict[str, str]:

@@ -7,7 +7,7 @@ from typing import Literal, get_args, get_origin
 
 from pydantic import ByteSize
 
-from onceflow.settings import ENVIRONMENT_PREFIX, Settings
+from onceflow.settings import ENVIRONMENT_PREFIX, PREFERRED_NAMES, Settings
 from reference.markdown import page, paragraphs, table, with_code
 from reference.source import attribute_docs
 
@@ -106,10 +106,13 @@ def type_of(name: str) -> str:
 
 
 def setting(name: str, doc: str) -> str:
-    variable = ENVIRONMENT_PREFIX + name.upper() + ("__<PROPERTY>" if name == "kafka" else "")
+    title = PREFERRED_NAMES.get(name, name)
+    if title != name:
+        doc += f" Its original name, {name} ({ENVIRONMENT_PREFIX}{name.upper()}), also works."
+    variable = ENVIRONMENT_PREFIX + title.upper() + ("__<PROPERTY>" if name == "kafka" else "")
     row = shown(Settings.model_fields[name].default), type_of(name), f"`{variable}`"
     return page(
-        f"### `{name}`",
+        f"### `{title}`",
         paragraphs(with_code(doc)),
         table(("Default", "Type", "Environment variable"), [row]),
     )

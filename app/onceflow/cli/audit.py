@@ -53,7 +53,7 @@ def audit(
 
     Takes the tables as they were 10 minutes ago (or --last), reprocesses the
     input since then locally, and compares each entry that changed with the
-    stored state. It needs state history (the setting keep_past). The workers
+    stored state. It needs the setting state_history. The workers
     keep running. Exit code 1 means that entries differ. See app/docs/replay.md.
 
     Example: onceflow audit shop:app --last 1h --metrics /var/lib/node_exporter/shop.prom

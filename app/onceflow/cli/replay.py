@@ -127,7 +127,7 @@ def replay(
 ) -> None:
     """Re-run past input locally against the state of that time.
 
-    Point-in-time replay needs state history (the setting keep_past). Your code
+    Point-in-time replay needs the setting state_history. Your code
     runs in this process, so you can use a debugger. Nothing is written to Kafka
     or to sinks, external calls are blocked, and tasks and timers do not run. Exit
     code 1 means that records failed, or that --against found differences. See

@@ -53,7 +53,8 @@ class Part:
         ),
     ] = False
     at_ms: Annotated[
-        int | None, moment_option("--at", "Show the entries as of this time (requires keep_past)")
+        int | None,
+        moment_option("--at", "Show the entries as of this time (requires state_history)"),
     ] = None
     limit: Annotated[
         int, typer.Option("--limit", min=1, max=1_000_000, help="Show at most this many entries.")

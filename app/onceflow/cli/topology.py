@@ -59,7 +59,7 @@ def topology(
     """Show an application's topics, agents, tables and sinks, and how they are connected.
 
     The command needs no running broker. It finds an agent's output topics by
-    looking for their variable names in the agent's code. If keep_past is set,
+    looking for their variable names in the agent's code. With state_history,
     --resources also queries Kafka to estimate the size of the state history.
 
     Example: onceflow topology shop:app -o mermaid

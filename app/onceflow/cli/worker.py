@@ -116,6 +116,8 @@ class SecondVersion:
             "ONCEFLOW_REBUILD": ",".join(self.rebuild) if self.rebuild else None,
             "ONCEFLOW_AFTER": self.after,
             "ONCEFLOW_RENAMED": ",".join(self.renamed) if self.renamed else None,
+            # Both names are set, so that the flag overrides whichever one the environment has.
+            "ONCEFLOW_SHADOW_CALLS": "allow" if self.with_calls else None,
             "ONCEFLOW_SILENT_CALLS": "allow" if self.with_calls else None,
             INTO: into,
         }

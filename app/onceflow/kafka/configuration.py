@@ -45,7 +45,7 @@ _DENIED: dict[str, str] = {
         "(consumer_auto_offset_reset selects where a new application starts)"
     ),
     "transactional.id": "it identifies the worker instance, and fencing depends on it",
-    "transaction.timeout.ms": "it is derived from record_bound_s (set that instead)",
+    "transaction.timeout.ms": "it is derived from record_timeout_s (set that instead)",
     "enable.idempotence": "retries would write duplicates without idempotence",
     "enable.gapless.guarantee": "it is experimental and stops a producer that could continue",
     "acks": "an acknowledged record must survive the loss of a broker",

@@ -70,13 +70,13 @@ class Feature(Enum):
         Request("IncrementalAlterConfigs", 44),
         "ALTER_CONFIGS",
         (
-            "keep_past has no effect, so there is no state history for 'onceflow replay', 'audit' "
-            "and 'state --at'"
+            "the setting state_history has no effect, so there is no state history for "
+            "'onceflow replay', 'audit' and 'state --at'"
         ),
         (
             "give the topics the settings that 'onceflow topology MODULE:APP -o commands' prints, "
             "or grant the AlterConfigs ACL on them; if the service does not allow "
-            "min.compaction.lag.ms, remove keep_past"
+            "min.compaction.lag.ms, remove state_history"
         ),
     )
     DESCRIBE_GROUPS = (

@@ -245,7 +245,7 @@ CALL_DURATION = metric(
 )
 CALL_FAILURES = metric(
     "onceflow_call_failures_total{agent}",
-    "Async I/O calls (ahead=) that raised or exceeded the timeout call_bound_s=.",
+    "Async I/O calls (ahead=) that raised or exceeded the timeout call_timeout_s=.",
 )
 RECORDS_AHEAD = metric(
     "onceflow_records_ahead_total{topic}",

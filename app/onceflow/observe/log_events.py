@@ -111,7 +111,7 @@ class LogEvent(StrEnum):
     """warning: This worker runs in shadow mode or with ``--into``, and has imported the database
     drivers in ``libraries``. They are written in C, so onceflow cannot block their queries.
 
-    Action: Make agents skip these queries while ``app.is_silent`` is true."""
+    Action: Make agents skip these queries while ``app.is_shadow`` is true."""
 
     CUTOVER_CANCELLED = "cutover_cancelled"
     """warning: A cutover or rollback was cancelled, and the version that was active before is
@@ -121,7 +121,7 @@ class LogEvent(StrEnum):
     Action: Read the output of the command, and this event in the logs of the other workers."""
 
     PAST_NOT_KEPT = "past_not_kept"
-    """warning: ``keep_past`` is set, but the state history cannot be recorded. Processing
+    """warning: ``state_history`` is set, but the state history cannot be recorded. Processing
     continues, but ``onceflow replay`` cannot go back to this period.
 
     Action: Grant the ACLs to create ``topic`` and to alter the configuration of the changelog
@@ -256,7 +256,7 @@ class LogEvent(StrEnum):
 
     Action: None if it is rare. If it repeats, read ``error``, and check the brokers and the
     network. If the line has ``positions``, agents did not finish their records in time: find out
-    what delays them, or raise ``record_bound_s``."""
+    what delays them, or raise ``record_timeout_s``."""
 
     NOTHING_SUBSCRIBED = "nothing_subscribed"
     """info: No agent of the application consumes a topic."""

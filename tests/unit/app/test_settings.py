@@ -214,7 +214,7 @@ def test_all_wrong_values_are_named_at_once_with_their_source():
 
 
 def test_interval_beyond_the_record_bound_is_refused():
-    with pytest.raises(ConfigError, match="must not exceed record_bound_s"):
+    with pytest.raises(ConfigError, match="must not exceed record_timeout_s"):
         load({"commit_interval_ms": 2_000, "record_bound_s": 1})
 
 

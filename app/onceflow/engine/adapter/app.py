@@ -29,7 +29,7 @@ from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.errors import ConfigError
 from onceflow.name_suffix import is_elsewhere, named
 from onceflow.observe.redaction import redact_text
-from onceflow.settings import KAFKA_PREFIX, Settings
+from onceflow.settings import KAFKA_PREFIX, SETTING_NAMES, Source, resolve_aliases
 
 _SCHEMES = ("kafka", "aiokafka", "confluent")
 
@@ -66,6 +66,16 @@ def write_rows(table: Table, sinks: Any) -> None:
     table.hand_rows_to(rows, send)
     several = list(sinks) if isinstance(sinks, list | tuple) else [sinks]
     app.agent(rows, name=name, sink=several)(write)
+
+
+def _resolve_call_timeout(call_timeout_s: float | None, call_bound_s: float | None) -> float:
+    """Return the timeout of an async call from the two names of that argument."""
+    if call_timeout_s is None:
+        return 60 if call_bound_s is None else call_bound_s
+    if call_bound_s is not None:
+        given = {"call_timeout_s": call_timeout_s, "call_bound_s": call_bound_s}
+        resolve_aliases(given, Source.ARGUMENT, {"call_timeout_s": "call_bound_s"})
+    return call_timeout_s
 
 
 class App(faust.App):
@@ -131,8 +141,8 @@ class App(faust.App):
             on_retries_exhausted: Literal["dead_letter", "stop", "skip"] = "dead_letter",
             retries_max: int = 3,
             retry_backoff_ms: int = 100,
-            record_bound_s: float = 15,
-            revoke_bound_s: float = 5,
+            record_timeout_s: float = 15,
+            revoke_timeout_s: float = 5,
             session_timeout_ms: int = 10_000,
             worker_id: str | None = None,
             on_stop: Literal["leave", "stay"] | None = None,
@@ -140,8 +150,8 @@ class App(faust.App):
             rebuild: Iterable[str] = (),
             after: str | None = None,
             renamed: str | None = None,
-            silent_calls: Literal["refuse", "allow"] = "refuse",
-            keep_past: str = "off",
+            shadow_calls: Literal["refuse", "allow"] = "refuse",
+            state_history: str = "off",
             group_protocol: Literal["classic", "consumer"] = "classic",
             http: str = "127.0.0.1:9464",
             http_tls_cert: str | None = None,
@@ -169,7 +179,7 @@ class App(faust.App):
             schema_registration: Literal["refuse", "allow"] = "refuse",
             typed_keys: Literal["auto", "plain", "quoted"] = "auto",
             topic_ids: Literal["required", "optional"] = "required",
-            verify_past: Literal["on", "off"] = "on",
+            verify_state_history: Literal["on", "off"] = "on",
             log_format: Literal["auto", "json", "console"] = "auto",
             processes: int = 1,
             crash_point: str | None = None,
@@ -183,11 +193,12 @@ class App(faust.App):
 
         def __init__(self, id: str, **options: Any) -> None:  # noqa: A002 - Faust's argument
             refuse_misspelt(options)
-            self.onceflow_arguments = {
+            arguments = {
                 name: options.pop(name)
                 for name in list(options)
-                if name in Settings.model_fields or name.startswith(KAFKA_PREFIX)
+                if name in SETTING_NAMES or name.startswith(KAFKA_PREFIX)
             }
+            self.onceflow_arguments = resolve_aliases(arguments, Source.ARGUMENT)
             options["broker"] = broker_of(options.get("broker", "onceflow://localhost:9092"))
             super().__init__(named(id), **options)
 
@@ -204,7 +215,8 @@ class App(faust.App):
         at_once: int = 100,
         batch: int | None = None,
         in_order: Literal["key"] | None = None,
-        call_bound_s: float = 60,
+        call_timeout_s: float | None = None,
+        call_bound_s: float | None = None,
         **options: Any,
     ) -> Any:
         """Return a decorator that declares an agent: a function that processes a stream.
@@ -235,7 +247,8 @@ class App(faust.App):
                 returns a list with one result per value.
             in_order: With `"key"`, calls of `ahead` for the same record key run one after another.
                 With None, all calls may run concurrently.
-            call_bound_s: The timeout of one call of `ahead`, in seconds.
+            call_timeout_s: The timeout of one call of `ahead`, in seconds. None means 60.
+            call_bound_s: The original name of `call_timeout_s`.
             **options: Arguments of `faust.App.agent`. `sink` is a list of sinks, topics, agents or
                 functions that receive the values that the agent yields. `name` replaces the default
                 name, which consists of the module and function names. `concurrency` is the number
@@ -258,7 +271,8 @@ class App(faust.App):
             ```
         """
         if ahead is not None:
-            ahead = Ahead(ahead, at_once, batch, in_order, call_bound_s)
+            timeout_s = _resolve_call_timeout(call_timeout_s, call_bound_s)
+            ahead = Ahead(ahead, at_once, batch, in_order, timeout_s)
             ahead.check()
         retrying = {"retries_max": retries_max, "retry_backoff_ms": retry_backoff_ms}
         return super().agent(
@@ -534,6 +548,11 @@ class App(faust.App):
 
     @property
     def is_silent(self) -> bool:
+        """The original name of `App.is_shadow`."""
+        return self.is_shadow
+
+    @property
+    def is_shadow(self) -> bool:
         """Whether this application's output is suppressed or redirected.
 
         The value is true while a version is not active in a blue/green upgrade, in a copy that was

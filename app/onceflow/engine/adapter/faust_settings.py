@@ -25,7 +25,7 @@ from onceflow.kafka.oauth_tokens import expiry_of
 from onceflow.limits import RECORD_BOUND_S_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.settings import SIMILAR, Settings
+from onceflow.settings import PREFERRED_NAMES, SETTING_NAMES, SIMILAR
 
 log = EventLogger(__name__)
 
@@ -144,13 +144,13 @@ _OLD_NAMES = {
 def refuse_misspelt(names: Iterable[str]) -> None:
     """Refuse arguments of an app that are almost a setting of ours. Faust ignores unknown ones."""
     for name in names:
-        if name in Settings.model_fields or name in faust.Settings.SETTINGS:
+        if name in SETTING_NAMES or name in faust.Settings.SETTINGS:
             continue
-        similar = difflib.get_close_matches(name, Settings.model_fields, n=1, cutoff=SIMILAR)
+        similar = difflib.get_close_matches(name, SETTING_NAMES, n=1, cutoff=SIMILAR)
         if similar and name not in _OLD_NAMES.values():
             raise ConfigError(
                 f"onceflow.App has no argument {name}. Nothing was started. "
-                f"Did you mean {similar[0]}?"
+                f"Did you mean {PREFERRED_NAMES.get(similar[0], similar[0])}?"
             )
 
 

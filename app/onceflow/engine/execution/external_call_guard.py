@@ -90,7 +90,7 @@ class CallGuard:
                     libraries=drivers,
                     meaning="onceflow cannot block all calls through these libraries, so agents "
                     "that use them may repeat the calls of the active version",
-                    action="skip such calls while app.is_silent is true",
+                    action="skip such calls while app.is_shadow is true",
                 )
 
     def close(self) -> None:
@@ -119,7 +119,7 @@ class CallGuard:
         raise error
 
     def _explanation(self) -> str:
-        skip = "Otherwise make the code skip the call while app.is_silent is true."
+        skip = "Otherwise make the code skip the call while app.is_shadow is true."
         if self.is_replay:
             return (
                 "A replay or an audit would repeat the external calls of past records, so the call "
@@ -131,7 +131,7 @@ class CallGuard:
             f"{self._context.app.conf.id} {mode}, and would repeat the external calls of records "
             "that another version has processed. The call was blocked, and the record was not "
             "committed. If repeating the calls is harmless, restart the worker with --with-calls "
-            f"(the setting silent_calls='allow'). {skip} See app/docs/blue-green.md."
+            f"(the setting shadow_calls='allow'). {skip} See app/docs/blue-green.md."
         )
 
 

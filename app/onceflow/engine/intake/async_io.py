@@ -85,7 +85,7 @@ class Ahead(NamedTuple):
         elif self.in_order not in {None, "key"}:
             wrong = f'unknown in_order={self.in_order!r}; use "key" or omit it'
         elif not self.bound_s > 0:
-            wrong = f"call_bound_s={self.bound_s!r} must be a positive number of seconds"
+            wrong = f"call_timeout_s={self.bound_s!r} must be a positive number of seconds"
         else:
             try:
                 inspect.signature(self.function).bind(None)

@@ -208,7 +208,7 @@ def _transaction_timeout(about: About, broker: Mapping[str, str], settings: Sett
         return about.failure(
             f"the transaction timeout is {ours} ms, but the brokers allow at most {most} ms "
             "(transaction.max.timeout.ms): no worker can start",
-            "Lower record_bound_s (the transaction timeout is twice its value), or raise "
+            "Lower record_timeout_s (the transaction timeout is twice its value), or raise "
             "transaction.max.timeout.ms on the brokers.",
         )
     return about.ok(f"{ours} ms; the brokers allow {most} ms")
@@ -262,8 +262,9 @@ def check_poll_interval(settings: Settings) -> Finding:
     if interval_ms <= bound_ms:
         return about.failure(
             f"kafka.max.poll.interval.ms is {interval_ms}, but a record may take {bound_ms} ms "
-            "(record_bound_s): a slow record would get its worker removed from the consumer group",
-            "Raise kafka.max.poll.interval.ms, or lower record_bound_s.",
+            "(record_timeout_s): a slow record would get its worker removed from the consumer "
+            "group",
+            "Raise kafka.max.poll.interval.ms, or lower record_timeout_s.",
         )
     return about.ok(f"{interval_ms} ms; the processing timeout is {bound_ms} ms")
 

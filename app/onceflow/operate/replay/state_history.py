@@ -32,8 +32,8 @@ from onceflow.operate.state.table_reader import StateSource, fold
 from onceflow.safe_text import moment
 
 _SINCE: Final = (
-    "Set keep_past (for example keep_past=24h) and restart the workers; the history is recorded "
-    "from then on. See app/docs/replay.md."
+    "Set state_history (for example state_history=24h) and restart the workers; the history is "
+    "recorded from then on. See app/docs/replay.md."
 )
 
 _REPEAT_MS: Final = 60_000
@@ -147,8 +147,8 @@ def _read_notes(app: Any, noted: int | None) -> Past:
         advice = _SINCE
         if problem := lag_problem(configs, runtime.context.settings.keep_past_ms):
             advice = (
-                f"It cannot be retained, because {problem}. Workers that have keep_past raise this "
-                f"setting when they start. If that fails, {Feature.ALTER_CONFIGS.action}."
+                f"It cannot be retained, because {problem}. Workers that have state_history raise "
+                f"this setting when they start. If that fails, {Feature.ALTER_CONFIGS.action}."
             )
         raise ConfigError(f"{app.conf.id} has no state history{' yet' * bool(end)}. {advice}")
     for name, topic_id in sorted(used.items()):
@@ -180,8 +180,8 @@ def _compaction_limit(partition: Partition, from_ms: int | None) -> Limit:
     return Limit(
         from_ms or wall_ms() + 1,
         f"earlier values may be missing from {partition.topic}[{partition.number}]: Kafka has "
-        "removed records from it. If keep_past was never raised and the topic's "
-        f"{LAG} was never lowered, verify_past=off skips this check",
+        "removed records from it. If state_history was never raised and the topic's "
+        f"{LAG} was never lowered, verify_state_history=off skips this check",
     )
 
 
@@ -219,7 +219,7 @@ def _horizons(
             raise ConfigError(
                 f"{app.conf.id} has no complete state history: the records before offset {start} "
                 f"were deleted from the changelog {partition.topic}[{partition.number}]. Nothing "
-                "was changed. To use the remaining records, set verify_past=off. See "
+                "was changed. To use the remaining records, set verify_state_history=off. See "
                 "app/docs/replay.md."
             )
 

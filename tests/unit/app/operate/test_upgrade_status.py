@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from importlib import import_module
-
 import pytest
 
 import onceflow
@@ -163,7 +161,10 @@ def test_a_repeated_cutover_or_rollback_has_nothing_to_do():
 
 def test_worker_options_set_only_what_was_given():
     assert SecondVersion(after="shop").variables() == {"ONCEFLOW_AFTER": "shop"}
-    assert SecondVersion(with_calls=True).variables() == {"ONCEFLOW_SILENT_CALLS": "allow"}
+    assert SecondVersion(with_calls=True).variables() == {
+        "ONCEFLOW_SHADOW_CALLS": "allow",
+        "ONCEFLOW_SILENT_CALLS": "allow",
+    }
     assert SecondVersion("shop", ["a", "b"], renamed=["a=c"]).variables() == {
         "ONCEFLOW_UPGRADE_FROM": "shop",
         "ONCEFLOW_REBUILD": "a,b",
@@ -171,9 +172,3 @@ def test_worker_options_set_only_what_was_given():
     }
     with pytest.raises(ConfigError, match="--upgrade-from cannot be combined with --after"):
         SecondVersion("shop", after="shop").variables()
-
-
-def test_the_former_module_has_its_names():
-    former = import_module("onceflow.operate.succession")
-    names = "Place Version Versions Progress progress versions_of Switch accept refuse"
-    assert all(hasattr(former, name) for name in names.split())

@@ -12,7 +12,7 @@ import onceflow
 from onceflow.engine.adapter import app as module
 from onceflow.engine.adapter.transport import load_settings
 from onceflow.errors import ConfigError
-from onceflow.settings import Settings
+from onceflow.settings import PREFERRED_NAMES, Settings
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_editors_show_every_setting_with_its_default():
         for argument, default in zip(typed.kwonlyargs, typed.kw_defaults, strict=True)
     }
     assert str(onceflow.App("x").conf.broker[0]) == shown.pop("broker")
-    assert shown.keys() == Settings.model_fields.keys()
+    assert shown.keys() == {PREFERRED_NAMES.get(name, name) for name in Settings.model_fields}
     assert Settings.load(shown, {}).model_dump() == Settings.load({}, {}).model_dump()
 
 
