@@ -7,9 +7,11 @@ every released module that no longer exists or has lost a name::
     onceflow.cli.record_output: print_rows print_letters=print_dead_letters
     removed: document_of_list
 
-A line lists the names that are now in one module, as ``old=new`` if they were renamed. The table
-is read only when a module or a name is not found, and only listed names resolve, so an old name
-never leads to an unrelated object of the same name.
+A line lists the names that are now in one module, as ``old=new`` if they were renamed. Only listed
+names resolve, so an old name never leads to an unrelated object of the same name.
+
+A listed module that still exists gets a module ``__getattr__``, which Python calls only for missing
+names. It also keeps CPython from caching ``module.name`` lookups, so other modules get none.
 
 Both packages use this module. It is here because ``onceflow_consensus`` must not import
 ``onceflow``.
@@ -40,12 +42,11 @@ def install(package: str) -> None:
 
 def legacy_names(module: str) -> dict[str, tuple[str, str]] | None:
     """Return the current module and name for each old name; None if the module is not listed."""
-    table = _read_table(module.partition(".")[0])
-    _, header, rest = table.partition(f"\n[{module}]\n")
-    if not header:
+    section = _read_table(module.partition(".")[0]).get(module)
+    if section is None:
         return None
     names: dict[str, tuple[str, str]] = {}
-    for line in rest.partition("[")[0].splitlines():
+    for line in section.strip().splitlines():
         target, _, entries = line.partition(": ")
         for entry in entries.split():
             old, _, new = entry.partition("=")
@@ -59,7 +60,7 @@ def resolve_name(module: str, name: str) -> Any:
     Raises:
         AttributeError: No release had the name, or its object no longer exists.
     """
-    # The import system probes for `__path__` in every `from` statement: do not search the table.
+    # The import system probes for `__path__` in every `from` statement: do not parse the section.
     names = None if name.startswith("_") else legacy_names(module)
     if not names or name not in names:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
@@ -72,9 +73,12 @@ def resolve_name(module: str, name: str) -> Any:
 
 
 @cache
-def _read_table(package: str) -> str:
-    with open(f"{sys.modules[package].__path__[0]}/{TABLE_FILE}", encoding="utf-8") as file:  # noqa: PTH123 - pathlib is slow to import
-        return file.read()
+def _read_table(package: str) -> dict[str, str]:
+    """Return the unparsed section of each listed module."""
+    path = f"{sys.modules[package].__path__[0]}/{TABLE_FILE}"
+    with open(path, encoding="utf-8") as file:  # noqa: PTH123 - pathlib is slow to import
+        sections = [each.partition("]") for each in file.read().split("\n[")[1:]]
+    return {module: text for module, _, text in sections}
 
 
 def _create_module(spec: ModuleSpec) -> ModuleType:
@@ -90,6 +94,12 @@ class _SourceLoader(SourceFileLoader):
 
 class _BytecodeLoader(SourcelessFileLoader):
     create_module = staticmethod(_create_module)  # pyright: ignore[reportAssignmentType]
+
+
+_LOADERS: dict[type, type[_SourceLoader | _BytecodeLoader]] = {
+    SourceFileLoader: _SourceLoader,
+    SourcelessFileLoader: _BytecodeLoader,
+}
 
 
 class _FormerModuleLoader(_SourceLoader):
@@ -115,14 +125,14 @@ class _LegacyFinder:
         if spec is None or spec.origin is None:
             # Without an origin it is only a directory, such as one with a leftover `__pycache__`.
             return self._find_former_module(fullname) or spec
-        if type(spec.loader) is SourceFileLoader:
-            spec.loader = _SourceLoader(fullname, spec.origin)
-        elif type(spec.loader) is SourcelessFileLoader:
-            spec.loader = _BytecodeLoader(fullname, spec.origin)
+        loader = _LOADERS.get(type(spec.loader))
+        if loader is not None and fullname in _read_table(self._package):
+            spec.loader = loader(fullname, spec.origin)
         return spec
 
     def _find_former_module(self, name: str) -> ModuleSpec | None:
-        if legacy_names(name) is None:
+        table = _read_table(self._package)
+        if name not in table:
             return None
-        is_package = f"\n[{name}." in _read_table(self._package)
+        is_package = any(other.startswith(f"{name}.") for other in table)
         return ModuleSpec(name, _FormerModuleLoader(name, ""), is_package=is_package)

@@ -59,6 +59,10 @@ def test_unknown_names_and_modules_fail_as_usual():
             import_module(module)
 
 
+def test_a_module_without_old_names_is_left_alone():
+    assert "__getattr__" not in vars(import_module("onceflow.decisions.commit.events"))
+
+
 def test_old_modules_can_be_imported_in_every_form():
     run_python(
         "from onceflow.decisions import epoch_events\n"
