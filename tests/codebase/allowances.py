@@ -1,6 +1,6 @@
-"""What the rules allow by name, each with its reason. A rule without an entry has no exception.
+"""The exceptions to the rules, each with its reason. A rule without an entry has no exception.
 
-An entry that nothing needs is a failure as well, so that the lists only shrink by themselves.
+Most tests also fail for an entry that is no longer needed, so that the lists stay current.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ LOOP_ROOTS: dict[str, str] = {
 """Functions that may catch everything, because nobody above them would see the error."""
 
 BORDERS = {"state": "rocksdict raises bare Exception, which is translated and raised again"}
-"""Rooms in which a handler of everything may stand if its last statement raises."""
+"""Packages that may have a catch-all handler if its last statement raises."""
 
 MODE_FLAGS: dict[str, str] = {
     "onceflow.columns.aggregate:WindowCache.remember.whole": "a fact about the rows given",
@@ -83,9 +83,10 @@ BANNED_CALLS: dict[str, str] = {
 """Calls that are banned elsewhere, as ``module: call``."""
 
 CHANGED_SURFACE: dict[str, str] = {
+    "onceflow.App.agent(call_bound_s=60)": "the default is now None, which means 60",
     "variable ONCEFLOW_SESSION_TIMEOUT_MS": "the setting is there; only the demo names it no more",
 }
-"""What a ``surface*.json`` has and today's version has not, or has otherwise."""
+"""Entries of a ``surface*.json`` that the current version has removed or changed."""
 
 REWRITTEN_DEFINITIONS: dict[str, str] = {
     "onceflow.engine.app:App": "it has grown to many times its size",

@@ -23,10 +23,10 @@ PACKAGES = ("app/onceflow", "consensus/onceflow_consensus")
 MATCH_SCORE_MIN = 0.55
 """The score from which a definition that appears counts as the one that disappeared."""
 
-_STATEMENT = re.compile(r'"""(?:[^"]+|"(?!""))*+"""|\n(?=[A-Za-z_@])')
+_STATEMENT = re.compile(r'"""(?:[^"]+|"(?!""))*+"""|\n(?=[A-Za-z_@[])')
 _DEFINITION = re.compile(
     r"(?:@.*\n(?:[ )].*\n)*)*(class|def|async def) (\w+)"
-    r"|(\w+(?:, \w+)*)(?:: (?:.|\n[ \])])*?)? = "
+    r"|\[?(\w+(?:, \w+)*)\]?(?:: (?:.|\n[ \])])*?)? = "
 )
 _IMPORT = re.compile(r"from (onceflow[\w.]*) import (\([^)]*\)|.*)")
 _WORD = re.compile(r"\w+")

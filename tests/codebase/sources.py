@@ -44,7 +44,7 @@ class Module:
         return tree
 
     @property
-    def room(self) -> str:
+    def subpackage(self) -> str:
         """The subpackage: ``engine`` for ``onceflow.engine.execution.gate``."""
         return self.name.split(".")[1] if "." in self.name else ""
 
@@ -163,20 +163,24 @@ def dotted(node: ast.AST) -> str:
 
 
 def layers() -> list[str]:
-    """The rooms from the highest to the lowest, as import-linter checks them; also the engine's."""
+    """Return import-linter's layers from the highest to the lowest, including the engine's."""
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
     ordered = {
         "".join(contract.get("containers", ())): contract["layers"]
         for contract in settings["tool"]["importlinter"]["contracts"]
         if contract["type"] == "layers"
     }
-    within = {"onceflow.engine": [f"onceflow.engine.{room}" for room in ordered["onceflow.engine"]]}
-    return [room for line in ordered[""] for room in within.get(line, [line])]
+    within = {
+        "onceflow.engine": [f"onceflow.engine.{package}" for package in ordered["onceflow.engine"]]
+    }
+    return [package for line in ordered[""] for package in within.get(line, [line])]
 
 
 def layer_of(module: str, order: list[str]) -> int:
     """Height of the layer of a module: 0 is the lowest."""
     for index, line in enumerate(reversed(order)):
-        if any(module == room or module.startswith(room + ".") for room in line.split(" | ")):
+        if any(
+            module == package or module.startswith(package + ".") for package in line.split(" | ")
+        ):
             return index
     return -1

@@ -1,4 +1,4 @@
-"""All that programs, scripts and operators can use, as data: run it to keep what there is today.
+"""The public surface of onceflow as data. Run it to record the surface of a release.
 
 PYTHONPATH=tests .venv/bin/python tests/codebase/surface.py COMMIT
 
@@ -32,7 +32,7 @@ from onceflow.observe.health import Reason
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.node_monitoring import MemberReason
 from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
-from onceflow.settings import Settings
+from onceflow.settings import ALIASES, Settings
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -41,7 +41,7 @@ Calls = dict[str, list[str]]
 
 
 class Surface(TypedDict):
-    """What the module's text says; both sorted."""
+    """The calls and facts that the module's docstring defines, both sorted."""
 
     calls: Calls
     facts: list[str]
@@ -57,7 +57,7 @@ MODULES = (
     "onceflow.testing.outbox_contract",
     "onceflow.testing.participant_contract",
 )
-"""The modules whose names the guides let programs import."""
+"""The public modules. Old paths of internal ones are checked by ``test_legacy_names``."""
 
 FOR_THE_ENGINE = {
     *("WindowWrapper", "ValueType", "committed", "drop", "seal", "settle", "publish_message"),
@@ -77,7 +77,7 @@ async def _agent(_stream: object) -> None:
 
 
 def classes_of_an_app() -> dict[str, type]:
-    """What an application gets from its app, whose classes have no public name."""
+    """Return the classes of the objects that an app creates; they have no public name."""
     app: Any = onceflow.App("surface", broker="onceflow://127.0.0.1:1")
     topic = app.topic("surface")
     made = {
@@ -123,7 +123,7 @@ def choices(kind: object) -> list[object]:
 
 
 def members(name: str, kind: type) -> tuple[Calls, set[str]]:
-    """What a class of ours has, beyond what only its libraries' classes have."""
+    """Return the members that a class defines or inherits within onceflow."""
     ours = [each for each in kind.__mro__ if each.__module__.startswith("onceflow")]
     names = {member for each in ours for member in vars(each)}
     names = {member for member in names if member in SPECIAL or not member.startswith(HIDDEN)}
@@ -134,7 +134,7 @@ def members(name: str, kind: type) -> tuple[Calls, set[str]]:
 
 
 def python_names() -> tuple[Calls, set[str]]:
-    """What programs import, and what they get from their app."""
+    """Return the names that programs import, and those of the objects that an app creates."""
     classes = classes_of_an_app()
     calls: Calls = {}
     facts: set[str] = set()
@@ -194,6 +194,7 @@ def operating() -> Iterator[str]:
     for name, field in Settings.model_fields.items():
         yield f"setting {name}={getattr(field.default, 'value', field.default)}"
         yield from (f"setting {name} {choice}" for choice in choices(field.annotation))
+    yield from (f"setting {alias} means {name}" for alias, name in ALIASES.items())
     for spec in (*CATALOGUE, *AUDIT_CATALOGUE, *MEMBER_CATALOGUE, *STATISTICS_CATALOGUE):
         yield f"metric {spec.name} {spec.kind.value} {{{','.join(spec.labels)}}}"
         yield from (f"metric {spec.name} bucket {bound}" for bound in spec.buckets or ())

@@ -1,4 +1,4 @@
-"""app/ARCHITECTURE.md against the code: the walk of a record, the invariants, the layers."""
+"""app/ARCHITECTURE.md against the code: the path of a record, the invariants, the layers."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ HOPS_MAX = 12
 ASCENTS_MAX = 2
 ARCHITECTURE = ROOT / "app" / "ARCHITECTURE.md"
 INVARIANT_ID = re.compile(r"INV-[A-Z0-9]+(?:-[0-9]+)?\b")
-PURE_ROOMS = ("onceflow.decisions", "onceflow.state", "onceflow.settings", "onceflow.columns")
+PURE_PACKAGES = ("onceflow.decisions", "onceflow.state", "onceflow.settings", "onceflow.columns")
 
 
 def walk_hops(text: str) -> list[str]:
@@ -120,14 +120,14 @@ def test_each_invariant_is_checked_in_code_and_named_by_a_test(invariants: dict[
     )
 
 
-def test_pure_rooms_do_not_load_faust():
-    rooms = ", ".join(PURE_ROOMS)
-    code = f"import sys, {rooms}; sys.exit(any(m in sys.modules for m in ('faust', 'mode')))"
+def test_pure_packages_do_not_load_faust():
+    packages = ", ".join(PURE_PACKAGES)
+    code = f"import sys, {packages}; sys.exit(any(m in sys.modules for m in ('faust', 'mode')))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, check=False)
     assert done.returncode == 0, done.stderr.decode()
 
 
-def test_every_room_of_the_package_has_a_layer():
+def test_every_subpackage_has_a_layer():
     order = layers()
     ours = {module.name for module in production() if module.name.startswith("onceflow.")}
     expect_none({name for name in ours - {"onceflow.engine"} if layer_of(name, order) < 0})
@@ -136,9 +136,12 @@ def test_every_room_of_the_package_has_a_layer():
 def test_walk_detector_finds_unknown_places_and_turns_back_up():
     order = ["onceflow.engine", "onceflow.kafka | onceflow.http", "onceflow.decisions"]
     modules = tuple(
-        parse("def f(): ...", f"onceflow.{room}.m") for room in ("engine", "kafka", "decisions")
+        parse("def f(): ...", f"onceflow.{package}.m")
+        for package in ("engine", "kafka", "decisions")
     )
-    kafka, engine, pure = (f"onceflow.{room}.m:f" for room in ("kafka", "engine", "decisions"))
+    kafka, engine, pure = (
+        f"onceflow.{package}.m:f" for package in ("kafka", "engine", "decisions")
+    )
     assert not wrong_hops([kafka, engine, engine, kafka, pure, engine, kafka], modules, order)
     assert wrong_hops([kafka, engine, kafka, engine, kafka, engine], modules, order)
     assert wrong_hops([engine, "onceflow.engine.m:g"], modules, order)

@@ -210,7 +210,7 @@ def test_a_command_that_does_not_exist_is_recognised():
             parsed({"command": wrong})
 
 
-def test_members_of_compose_are_a_group_that_clients_find():
+def test_compose_coordinator_nodes_form_a_cluster_that_clients_find():
     members = {name: each for name, each in ours().items() if each["command"][0] == "meta"}
     assert len(members) == 3
     served = [parsed(each)[1] for each in members.values()]
@@ -227,7 +227,7 @@ def test_variables_of_compose_are_read():
     demo = {
         name
         for module in production()
-        if module.room == "demo"
+        if module.subpackage == "demo"
         for name in re.findall(r'"(ONCEFLOW_DEMO_\w+)"', module.text)
     }
     for service in ours().values():
@@ -261,7 +261,7 @@ def test_what_is_mounted_exists_and_what_is_awaited_has_a_health_check():
             assert "healthcheck" in every[awaited] or awaited in ours(), f"{name}: {awaited}"
 
 
-def test_containers_are_bounded_pinned_and_without_rights():
+def test_containers_are_limited_pinned_and_unprivileged():
     for name, service in services(COMPOSE, OBSERVABILITY).items():
         assert {"mem_limit", "cpus"} <= service.keys(), name
         pinned = name in ours() or re.search(r":v?\d+\.\d+\.\d+$", service["image"])

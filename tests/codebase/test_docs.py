@@ -9,7 +9,7 @@ from codebase.sources import ROOT, expect_none, production
 from onceflow.engine.failures.dead_letters import HEADERS
 from onceflow.observe.catalogue import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
 from onceflow.observe.log_events import LogEvent
-from onceflow.settings import Settings
+from onceflow.settings import SETTING_NAMES
 
 GUIDES = ROOT / "app" / "docs"
 DOCUMENTS = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted(GUIDES.rglob("*.md"))]
@@ -34,7 +34,7 @@ def named(pattern: str) -> set[tuple[str, str]]:
 
 def unknown_variables(names: set[tuple[str, str]]) -> list[str]:
     """Variables that are neither a setting, nor an option of librdkafka, nor read elsewhere."""
-    known = {name.upper() for name in Settings.model_fields} | OTHER_VARIABLES
+    known = {name.upper() for name in SETTING_NAMES} | OTHER_VARIABLES
     return [f"{place}: {name}" for place, name in names if name.split("__")[0] not in known]
 
 

@@ -42,7 +42,7 @@ def changes_the_epoch(node: ast.AST) -> bool:
 
 
 def bypassing(module) -> set[str]:
-    """Return the functions that change the epoch without asking for admission."""
+    """Return the functions that change the epoch without calling `admit_effect`."""
     found = set()
     for function in functions(module):
         nodes = list(ast.walk(function.node))
@@ -54,7 +54,7 @@ def bypassing(module) -> set[str]:
 
 
 def engine():
-    return [each for each in production() if each.room == "engine"]
+    return [each for each in production() if each.subpackage == "engine"]
 
 
 def test_only_admitted_effects_change_the_epoch():

@@ -29,7 +29,7 @@ def direct_clients(module: Module) -> list[str]:
 
 
 def test_kafka_clients_are_created_by_the_environment():
-    modules = [module for module in production() if module.room == "kafka"]
+    modules = [module for module in production() if module.subpackage == "kafka"]
     assert modules
     expect_none([place for module in modules for place in direct_clients(module)])
 

@@ -6,6 +6,7 @@ import re
 
 from codebase.sources import ROOT
 from onceflow.engine.adapter.faust_settings import HONOURED, PARTS, USED_BY_FAUST, WITHOUT_EFFECT
+from onceflow.settings import PREFERRED_NAMES
 
 
 def rows(heading: str) -> dict[str, str]:
@@ -18,7 +19,7 @@ def rows(heading: str) -> dict[str, str]:
 
 def test_translated_settings_are_listed_with_their_targets():
     listed = {name: cell.split("`")[1] for name, cell in rows("Translated settings").items()}
-    assert listed == {name: becomes.name for name, becomes in HONOURED.items()}
+    assert listed == {name: PREFERRED_NAMES.get(to.name, to.name) for name, to in HONOURED.items()}
 
 
 def test_settings_without_effect_are_listed():

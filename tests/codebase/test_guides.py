@@ -85,7 +85,7 @@ def calls_of_onceflow(text: str) -> list[list[str]]:
     ]
 
 
-def test_commands_in_documents_are_taken_as_they_stand():
+def test_commands_in_documents_parse():
     called = [
         (document.relative_to(ROOT), call)
         for document in DOCUMENTS

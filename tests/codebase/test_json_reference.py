@@ -28,56 +28,117 @@ JSON_OUTPUT, HTTP_API = "json-output.md", "http-api.md"
 
 SOURCES = {
     JSON_OUTPUT: {
-        "`lag`": "operate.lag:LagReport",
-        "`check`": "operate.check_rules:CheckReport",
-        "`config`": "settings:Explained",
-        "`topology`": "engine.runtime.topology:Topology operate.topology:Resources",
-        "`topic read`": "operate.printed_records:document_of_record,shown_bytes",
-        "`state get`, `state scan`": "cli.records_shown:document_of operate.stored_rows:StateRow",
-        "`state set`, `state delete`": "cli.state:_change operate.state_by_hand:plan_change",
-        "`try`": "operate.trial:Sent cli.records_shown:Shown.tables engine.tables.shapes:Window",
-        "`simulate`": "operate.simulation.report:SimulationReport",
-        "`replay`": "operate.replay:Taken operate.past_rows:Row operate.saved_replay:Change",
-        "`audit`": "operate.audit:Audit",
-        "Dead-letter record": "cli.records_shown:summary_of operate.dead_letters:Origin,Replayed",
-        "`dlq list`": "cli.dlq:list_letters",
-        "`dlq show`": "cli.records_shown:document_of_letter operate.schemas:decoded_parts",
-        "`dlq replay`": "cli.records_shown:document_of_replay operate.dead_letters:LateFor "
-        "operate.dead_letters_replay:Readiness",
-        "`reset`": "cli.reset:document_of operate.reset:Again",
-        "`rescale`": "cli.rescale:document_of",
-        "`succession`": "cli.succession:document_of cli.upgrade:topics_document "
-        "decisions.succession:Stage",
-        "`upgrade status`": "cli.upgrade:document_of,table_document,topics_document "
-        "decisions.upgrade:Treatment",
-        "`upgrade cutover`, `upgrade rollback`": "cli.upgrade:outcome_of",
-        "`upgrade finish`": "cli.upgrade_finish:finish,_document_of operate.upgrade.finish:Removal",
-        "`txn list`": "cli.txn_doing:listed",
-        "Transaction": "cli.txn_doing:summary_of "
-        "coordinator.vocabulary:HeuristicNote,TxnState,TxnStanding,Decision",
-        "`txn show`": "cli.txn_doing:shown,whole",
-        "`txn resolve`": "cli.txn_doing:Resolving.run",
-        "Evidence": "cli.txn_doing:evidence_of operate.resolve_transaction:TxnVerdict",
-        "`txn end-forgotten`": "cli.txn:end_forgotten",
-        "`meta transfer`": "cli.meta:transfer",
-        "`meta backup`": "cli.meta_backup:take_backup",
-        "`meta kv get`": "cli.meta_kv:get",
-        "`meta kv scan`": "cli.meta_kv:scan",
-        "`meta kv put`, `meta kv cas`, `meta kv delete`": "cli.meta_kv:_write",
-        "`kafka start`, `kafka status`": "localkafka.cluster:ClusterStatus",
-        "`kafka stop`": "cli.kafka:stop",
+        "`lag`": ["operate.lag:LagReport"],
+        "`check`": ["operate.check.rules:CheckReport"],
+        "`config`": ["settings:Explained"],
+        "`topology`": [
+            "engine.runtime.topology_description:Topology",
+            "operate.topology:Resources",
+        ],
+        "`topic read`": [
+            "operate.records.json_records:document_of_record",
+            "operate.records.json_records:shown_bytes",
+        ],
+        "`state get`, `state scan`": [
+            "cli.record_output:document_of",
+            "operate.state.table_reader:StateRow",
+        ],
+        "`state set`, `state delete`": ["cli.state:_change", "operate.state_edit:plan_change"],
+        "`try`": [
+            "operate.records.trial_run:Sent",
+            "cli.record_output:Shown.tables",
+            "engine.tables.row_layouts:Window",
+        ],
+        "`simulate`": ["operate.simulation.report:SimulationReport"],
+        "`replay`": [
+            "operate.replay.runner:Taken",
+            "operate.replay.state_comparison:Row",
+            "operate.replay.saved_results:Change",
+        ],
+        "`audit`": ["operate.replay.audit:Audit"],
+        "Dead-letter record": [
+            "cli.record_output:summary_of",
+            "operate.dlq.dead_letters:Origin",
+            "operate.dlq.dead_letters:Replayed",
+        ],
+        "`dlq list`": ["cli.dlq:list_letters"],
+        "`dlq show`": [
+            "cli.record_output:document_of_letter",
+            "operate.schema_decoding:decoded_parts",
+        ],
+        "`dlq replay`": [
+            "cli.record_output:document_of_replay",
+            "operate.dlq.dead_letters:LateFor",
+            "operate.dlq.redrive:Readiness",
+        ],
+        "`reset`": ["cli.reset:document_of", "operate.reset.planning:Again"],
+        "`rescale`": ["cli.rescale:document_of"],
+        "`succession`": [
+            "cli.succession:document_of",
+            "cli.upgrade:topics_document",
+            "decisions.upgrade.cutover:Stage",
+        ],
+        "`upgrade status`": [
+            "cli.upgrade:document_of",
+            "cli.upgrade:table_document",
+            "cli.upgrade:topics_document",
+            "decisions.upgrade.manifest:Treatment",
+        ],
+        "`upgrade cutover`, `upgrade rollback`": ["cli.upgrade:outcome_of"],
+        "`upgrade finish`": [
+            "cli.upgrade_finish:finish",
+            "cli.upgrade_finish:_document_of",
+            "operate.upgrade.finish:Removal",
+        ],
+        "`txn list`": ["cli.txn_actions:listed"],
+        "Transaction": [
+            "cli.txn_actions:summary_of",
+            "coordinator.messages:HeuristicNote",
+            "coordinator.messages:TxnState",
+            "coordinator.messages:TxnStanding",
+            "coordinator.messages:Decision",
+        ],
+        "`txn show`": ["cli.txn_actions:shown", "cli.txn_actions:whole"],
+        "`txn resolve`": ["cli.txn_actions:Resolving.run"],
+        "Evidence": ["cli.txn_actions:evidence_of", "operate.resolve_transaction:TxnVerdict"],
+        "`txn end-forgotten`": ["cli.txn:end_forgotten"],
+        "`meta transfer`": ["cli.meta:transfer"],
+        "`meta backup`": ["cli.meta_backup:take_backup"],
+        "`meta kv get`": ["cli.meta_kv:get"],
+        "`meta kv scan`": ["cli.meta_kv:scan"],
+        "`meta kv put`, `meta kv cas`, `meta kv delete`": ["cli.meta_kv:_write"],
+        "`kafka start`, `kafka status`": ["localkafka.cluster:ClusterStatus"],
+        "`kafka stop`": ["cli.kafka:stop"],
     },
     HTTP_API: {
-        "Health checks": "observe.health:Health.live,Health._readiness,Health._heartbeats,"
-        "_reason,_task_document,Reason,WorkerState,TaskState",
-        "Query responses": "engine.runtime.queries:document_of,document_of_value,_shown,"
-        "Queries._page,Queries.as_of engine.tables.shapes:Window http.row_connection:reply_to",
-        "Worker status": "observe.board:WorkerDocument",
-        "Coordinator health checks": "observe.member:MemberView._verdict,MemberReason",
-        "Coordinator status": "observe.member:MemberDocument",
+        "Health checks": [
+            "observe.health:Health.live",
+            "observe.health:Health._readiness",
+            "observe.health:Health._heartbeats",
+            "observe.health:_reason",
+            "observe.health:_task_document",
+            "observe.health:Reason",
+            "observe.health:WorkerState",
+            "observe.health:TaskState",
+        ],
+        "Query responses": [
+            "engine.runtime.query_service:document_of",
+            "engine.runtime.query_service:document_of_value",
+            "engine.runtime.query_service:_shown",
+            "engine.runtime.query_service:Queries._page",
+            "engine.runtime.query_service:Queries.as_of",
+            "engine.tables.row_layouts:Window",
+            "http.row_connection:reply_to",
+        ],
+        "Worker status": ["observe.status_snapshot:WorkerDocument"],
+        "Coordinator health checks": [
+            "observe.node_monitoring:MemberView._verdict",
+            "observe.node_monitoring:MemberReason",
+        ],
+        "Coordinator status": ["observe.node_monitoring:MemberDocument"],
     },
 }
-"""By page and heading: the types and functions that define a document, as ``module:name,name``."""
+"""By page and heading: the types and functions that define a document, as ``module:name``."""
 
 
 class Found(typing.NamedTuple):
@@ -145,12 +206,7 @@ def differences(text: str, sources: list[object]) -> set[str]:
     ("page", "heading"), [(page, heading) for page in SOURCES for heading in SOURCES[page]]
 )
 def test_a_section_names_the_fields_of_its_document(page, heading):
-    modules = [each.split(":") for each in SOURCES[page][heading].split()]
-    sources = [
-        pkgutil.resolve_name(f"onceflow.{module}:{name}")
-        for module, names in modules
-        for name in names.split(",")
-    ]
+    sources = [pkgutil.resolve_name(f"onceflow.{name}") for name in SOURCES[page][heading]]
     expect_none(differences(sections(page)[heading], sources))
 
 

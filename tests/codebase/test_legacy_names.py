@@ -12,6 +12,7 @@ import keyword
 import re
 from collections import Counter
 from importlib import import_module
+from typing import TYPE_CHECKING
 
 import pytest
 
@@ -27,9 +28,22 @@ from codebase.definition_history import (
     similarity,
     split_module,
 )
-from codebase.sources import ROOT, FunctionNode, expect_none, production
-from corpus.catalogue import RELEASES
+from codebase.legacy_table import PROMISED_RELEASES
+from codebase.sources import (
+    ROOT,
+    FunctionNode,
+    Module,
+    dotted,
+    expect_none,
+    nodes,
+    parse,
+    production,
+    suite,
+)
 from onceflow_consensus.legacy_imports import REMOVED, TABLE_FILE, legacy_names
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 RESEMBLANCE_MIN = 0.2
 UPDATE = "run codebase.legacy_table"
@@ -40,7 +54,7 @@ def releases() -> list[Tree]:
     if not (ROOT / ".git").exists():
         pytest.skip("not a git checkout, so the releases are unknown")
     repository = Repository(ROOT)
-    return [repository.read_commit(release) for release in RELEASES]
+    return [repository.read_commit(release) for release in PROMISED_RELEASES]
 
 
 @pytest.fixture(scope="module")
@@ -153,6 +167,36 @@ def test_the_evidence_rejects_a_namesake(releases, old, wrong_module):
     """The hand-written table of the last release had these three mistakes."""
     released = [found for tree in releases if (found := find_definition(tree, old))]
     assert find_mismatch(released[-1], old, Symbol(wrong_module, old.name), releases[-1])
+
+
+def find_patches(module: Module) -> Iterator[tuple[int, Symbol]]:
+    """Yield the line and target of each call that sets or deletes an attribute of a module."""
+    imported: dict[str, str] = {}
+    for node in nodes(module):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            imported |= {each.asname or each.name: prefix + each.name for each in node.names}
+    for node in nodes(module):
+        if isinstance(node, ast.Call) and dotted(node.func).endswith(("setattr", "delattr")):
+            match node.args:
+                case [ast.Constant(str(path)), *_]:
+                    yield node.lineno, Symbol(*path.rpartition(".")[::2])
+                case [owner, ast.Constant(str(name)), *_]:
+                    yield node.lineno, Symbol(imported.get(dotted(owner), dotted(owner)), name)
+
+
+def test_no_test_patches_an_old_name():
+    """Such a patch raises no error, because the name resolves, but it has no effect."""
+    entries = table_entries()
+    expect_none(
+        f"{module.path}:{line}: {target} is now {entries[target]}"
+        for module in suite()
+        if "attr(" in module.text
+        for line, target in find_patches(module)
+        if target in entries
+    )
+    sample = parse('from a import b\nm.setattr(b, "C", 1)\nm.setattr("d.e.F", 1)')
+    assert list(find_patches(sample)) == [(2, Symbol("a.b", "C")), (3, Symbol("d.e", "F"))]
 
 
 def test_the_splitter_finds_the_same_definitions_as_the_parser():

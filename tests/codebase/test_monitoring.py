@@ -96,7 +96,7 @@ def test_a_name_and_a_label_that_do_not_exist_are_recognised():
     }
 
 
-def test_buckets_are_asked_of_histograms_only():
+def test_buckets_are_queried_only_for_histograms():
     used = set().union(*map(names, expressions()))
     expect_none(
         name
@@ -160,7 +160,7 @@ def test_every_recording_rule_has_a_case():
     expect_none(RECORDED - tested)
 
 
-def test_dashboards_are_of_one_make():
+def test_dashboards_are_consistent():
     assert len(DASHBOARDS) == 5
     for board in boards():
         where = board["title"]
@@ -192,7 +192,7 @@ def test_every_panel_says_what_it_shows_in_which_unit():
             assert all(each["datasource"] == panel["datasource"] for each in panel["targets"])
 
 
-def test_panels_do_not_lie_on_one_another():
+def test_panels_do_not_overlap():
     for board in boards():
         taken: set[tuple[int, int]] = set()
         for panel in board["panels"]:

@@ -72,7 +72,7 @@ def test_each_error_is_named_in_a_test():
 
 
 def test_each_metric_is_named_in_a_test():
-    catalogue = tuple(module for module in production() if module.room == "observe")
+    catalogue = tuple(module for module in production() if module.subpackage == "observe")
     expect_none(unnamed(metrics(catalogue), suite_text()))
 
 

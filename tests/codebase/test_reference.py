@@ -16,7 +16,7 @@ from onceflow import errors
 from onceflow.observe.catalogue import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
-from onceflow.settings import Settings
+from onceflow.settings import PREFERRED_NAMES, SETTING_NAMES, Settings
 from onceflow.supervisor.restart_policy import REACTIONS
 from reference.log_events import described
 from reference.markdown import inline, sections, table, with_code
@@ -83,10 +83,11 @@ def test_every_setting_is_listed_with_its_variable():
     listed = entries("settings.md")
     expect_none(
         name
-        for name in Settings.model_fields
-        if f"`ONCEFLOW_{name.upper()}" not in listed.get(name, "")
+        for name in SETTING_NAMES
+        if f"`ONCEFLOW_{name.upper()}" not in listed.get(PREFERRED_NAMES.get(name, name), "")
     )
-    assert listed.keys() >= {row.name for row in Settings.load({}, {}).explain()}
+    explained = (row.name for row in Settings.load({}, {}).explain())
+    assert listed.keys() >= {PREFERRED_NAMES.get(name, name) for name in explained}
 
 
 def test_every_metric_is_listed_with_its_type_and_labels():

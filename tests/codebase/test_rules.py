@@ -38,7 +38,7 @@ COMMENT = re.compile(r"(^|\s)#\s.*")
 
 
 def swallowed_errors(module: Module) -> Iterator[tuple[str, str]]:
-    """Yield (``module:function``, finding) for what catches everything."""
+    """Yield (``module:function``, finding) for handlers that catch everything."""
     for node in nodes(module):
         names: list[str] = []
         if isinstance(node, ast.ExceptHandler):
@@ -46,7 +46,7 @@ def swallowed_errors(module: Module) -> Iterator[tuple[str, str]]:
             names = [dotted(kind) if kind else "BaseException" for kind in kinds]
         elif isinstance(node, ast.Call) and dotted(node.func).split(".")[-1] == "suppress":
             names = [dotted(argument) for argument in node.args]
-        translates = module.room in BORDERS and isinstance(node, ast.ExceptHandler)
+        translates = module.subpackage in BORDERS and isinstance(node, ast.ExceptHandler)
         if translates and isinstance(node.body[-1], ast.Raise):
             continue
         if CATCH_ALL & set(names):
@@ -206,7 +206,7 @@ def mode_flags(module: Module) -> Iterator[tuple[str, str]]:
 
 def _is_command(function: Function) -> bool:
     """Whether typer calls it: a flag of the command line is a boolean by nature."""
-    return function.module.room == "cli" and bool(function.node.decorator_list)
+    return function.module.subpackage == "cli" and bool(function.node.decorator_list)
 
 
 def _defaults(node: FunctionNode) -> dict[str, ast.expr | None]:
@@ -227,7 +227,7 @@ def aborting_calls(module: Module) -> Iterator[str]:
 
 
 def repeated_lines(modules: tuple[Module, ...]) -> Iterator[str]:
-    """Yield where six consecutive lines of code stand that stand elsewhere as well."""
+    """Yield the places where six consecutive lines of code are duplicated."""
     seen: dict[tuple[str, ...], tuple[str, int]] = {}
     for module in modules:
         lines = _code_lines(module)
@@ -260,7 +260,7 @@ def _code_lines(module: Module) -> list[tuple[int, str]]:
     return [(number, line) for number, line in lines if line and number not in skipped]
 
 
-def test_errors_are_caught_by_name_outside_the_loop_roots():
+def test_errors_are_caught_by_name_outside_top_level_loops():
     found = [pair for module in production() for pair in swallowed_errors(module)]
     expect_none([finding for place, finding in found if place not in LOOP_ROOTS])
     assert not set(LOOP_ROOTS) - {place for place, _ in found}, "allowances that nothing needs"
@@ -291,7 +291,7 @@ def test_no_call_aborts_the_process():
     expect_none([finding for module in every for finding in aborting_calls(module)])
 
 
-def test_no_six_lines_stand_twice():
+def test_no_six_lines_are_duplicated():
     expect_none(list(repeated_lines(production())))
 
 

@@ -1,4 +1,4 @@
-"""What programs, scripts and operators can use does not vanish unnoticed, nor become another."""
+"""No part of the public surface of a release is removed or changed unnoticed."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def places(parts: list[str]) -> list[str]:
     return names(parts[:end])
 
 
-def refused(former: list[str], present: list[str]) -> Iterator[str]:
-    """What calls that were written for the former parameters do not find in the present ones."""
+def breaking_changes(former: list[str], present: list[str]) -> Iterator[str]:
+    """Yield the changes to the parameters that would break an existing call."""
     for part in former:
         is_optional_now = "=" not in part and part in names(present)
         if part != "*" and part not in present and not is_optional_now:
@@ -42,7 +42,9 @@ def differences(former: Surface, present: Surface) -> Iterator[str]:
     yield from set(former["facts"]) - set(present["facts"])
     for name, parts in former["calls"].items():
         if name in present["calls"]:
-            yield from (f"{name}({found})" for found in refused(parts, present["calls"][name]))
+            yield from (
+                f"{name}({found})" for found in breaking_changes(parts, present["calls"][name])
+            )
         else:
             yield f"{name}()"
 

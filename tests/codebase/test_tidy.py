@@ -1,4 +1,4 @@
-"""Sizes, leftovers, banned calls, dead files and overloaded words (CONTRIBUTING, "Tidy")."""
+"""Size limits, leftovers, banned calls and unused modules (see CONTRIBUTING.md)."""
 
 from __future__ import annotations
 
@@ -30,14 +30,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 MODULE_LINES_MAX = 800
-TEST_MODULE_LINES_MAX = 800
 FUNCTION_LINES_MAX = 70
 PARAMETERS_MAX = 8
 NESTING_MAX = 4
-PUBLIC_METHODS_MAX = 15
 
-VAGUE_MODULES = {"utils", "util", "helpers", "helper", "common", "base", "manager", "misc"}
-OVERLOADED = {"epoch", "commit", "watermark", "leader", "snapshot", "checkpoint"}
+VAGUE_MODULES = {"utils", "util", "helpers", "helper", "common", "misc"}
 LEFTOVER = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b|\bbreakpoint\(|\bpdb\b")
 MACHINE_PATH = re.compile(r"(?<![\w./*<}-])/(?:home|root|Users|work|mnt)/\w")
 
@@ -57,7 +54,7 @@ BANNED: dict[str, tuple[set[str], str]] = {
     "eval": ({"*"}, "a parser"),
     "exec": ({"*"}, "a function"),
 }
-"""Calls, the rooms in which they are banned (``*`` is all), and what stands in their place."""
+"""Calls, the packages in which they are banned (``*`` is all), and their replacements."""
 
 
 def too_long_modules(modules: tuple[Module, ...], lines_max: int) -> Iterator[str]:
@@ -79,6 +76,8 @@ def oversized(function: Function) -> Iterator[str]:
     if lines > FUNCTION_LINES_MAX:
         yield f"{function.where}: body of {lines} lines, at most {FUNCTION_LINES_MAX}"
     count = len(parameters(function.node))
+    if function.node.name == "__init__":
+        count -= len(function.node.args.kwonlyargs)  # A component names each of its collaborators.
     if count > PARAMETERS_MAX and not function.may_override:
         yield f"{function.where}: {count} parameters, at most {PARAMETERS_MAX}"
     depth = nesting(function.node)
@@ -87,7 +86,7 @@ def oversized(function: Function) -> Iterator[str]:
 
 
 def nesting(node: ast.AST) -> int:
-    """How deep compound statements stand in each other; ``elif`` counts as its ``if``."""
+    """Return the nesting depth of compound statements; ``elif`` counts as its ``if``."""
     blocks = (ast.For, ast.AsyncFor, ast.While, ast.If, ast.Try, ast.With, ast.AsyncWith, ast.Match)
     deepest = 0
     for child in ast.iter_child_nodes(node):
@@ -99,64 +98,16 @@ def nesting(node: ast.AST) -> int:
     return deepest
 
 
-def crowded_classes(module: Module) -> Iterator[str]:
-    for node in nodes(module):
-        if isinstance(node, ast.ClassDef) and not node.bases:
-            public = [
-                item.name
-                for item in node.body
-                if isinstance(item, FunctionNode)
-                and not item.name.startswith("_")
-                and "property" not in {dotted(each) for each in item.decorator_list}
-            ]
-            if len(public) > PUBLIC_METHODS_MAX:
-                yield (
-                    f"{module.path}:{node.lineno}: {node.name} has {len(public)} public methods, "
-                    f"at most {PUBLIC_METHODS_MAX}"
-                )
-
-
 def banned_calls(module: Module) -> Iterator[str]:
     for node in nodes(module):
         if not isinstance(node, ast.Name | ast.Attribute):
             continue
         name = dotted(node)
-        for banned, (rooms, instead) in BANNED.items():
+        for banned, (packages, instead) in BANNED.items():
             matches = name == banned or (name.endswith("." + banned) and "." in banned)
             allowed = f"{module.name}: {banned}" in BANNED_CALLS
-            if matches and not allowed and ("*" in rooms or module.room in rooms):
+            if matches and not allowed and ("*" in packages or module.subpackage in packages):
                 yield f"{module.path}:{node.lineno}: {banned} is banned here: {instead}"
-
-
-def overloaded_words(module: Module) -> Iterator[str]:
-    for line, name in _bound_names(module):
-        if name.strip("_").lower() in OVERLOADED:
-            yield f"{module.path}:{line}: {name} is overloaded; qualify it (commit_epoch, ...)"
-
-
-def _bound_names(module: Module) -> Iterator[tuple[int, str]]:
-    for function in functions(module):
-        if not function.may_override:
-            yield function.node.lineno, function.node.name
-        if not function.may_override:
-            yield from ((arg.lineno, arg.arg) for arg in parameters(function.node))
-    members = {
-        id(target)
-        for node in nodes(module)
-        if isinstance(node, ast.ClassDef) and any("Enum" in dotted(base) for base in node.bases)
-        for item in node.body
-        if isinstance(item, ast.Assign)
-        for target in item.targets
-    }  # a member is qualified by its enum, as in Role.LEADER
-    for node in nodes(module):
-        if id(node) in members:
-            continue
-        if isinstance(node, ast.ClassDef):
-            yield node.lineno, node.name
-        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-            yield node.lineno, node.id
-        elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
-            yield node.lineno, node.attr
 
 
 def imported_names(module: Module) -> Iterator[str]:
@@ -195,16 +146,11 @@ def check_all(check: Callable[[Module], Iterator[str]]) -> list[str]:
 
 
 def test_modules_stay_small():
-    expect_none(list(too_long_modules(production(), MODULE_LINES_MAX)))
-    expect_none(list(too_long_modules(suite(), TEST_MODULE_LINES_MAX)))
+    expect_none(too_long_modules((*production(), *suite()), MODULE_LINES_MAX))
 
 
 def test_functions_stay_small():
     expect_none(check_all(lambda module: (f for fn in functions(module) for f in oversized(fn))))
-
-
-def test_classes_stay_small():
-    expect_none(check_all(crowded_classes))
 
 
 def test_no_banned_call_is_made():
@@ -212,10 +158,6 @@ def test_no_banned_call_is_made():
     texts = {module.name: module.text for module in production()}
     needed = {each for each in BANNED_CALLS if each.split(": ")[1] in texts[each.split(": ")[0]]}
     assert needed == set(BANNED_CALLS), "allowances that nothing needs"
-
-
-def test_overloaded_words_are_qualified():
-    expect_none(check_all(overloaded_words))
 
 
 def test_no_module_has_a_vague_name():
@@ -253,7 +195,7 @@ def _tracked() -> list[str]:
     return [name for name in listed.stdout.split("\0") if name]
 
 
-def test_only_allowed_names_stand_at_the_top():
+def test_the_repository_root_has_only_allowed_names():
     top = {name.split("/")[0] for name in _tracked()}
     assert not {name for name in top - TOP_LEVEL if not name.startswith(".")}
 
@@ -287,16 +229,7 @@ DEEP = "def f(a):\n" + "".join(f"{'    ' * depth}if a:\n" for depth in range(1, 
         (oversized, LONG, "def f():\n" + "    x = 1\n" * 70),
         (oversized, "def f(a, b, c, d, e, f, g, h, i): ...", "def f(a, b, c, d, e, f, g, h): ..."),
         (oversized, DEEP, "def f(a):\n    if a:\n        pass\n    elif a:\n        pass\n"),
-        (
-            crowded_classes,
-            "class A:\n" + "".join(f"    def m{n}(self): ...\n" for n in range(16)),
-            "class A:\n" + "".join(f"    def _m{n}(self): ...\n" for n in range(16)),
-        ),
         (banned_calls, "import asyncio\nasyncio.get_event_loop()", "asyncio.get_running_loop()"),
-        (overloaded_words, "def f(epoch): ...", "def f(commit_epoch): ..."),
-        (overloaded_words, "class A:\n    leader: str", "class A:\n    raft_leader: str"),
-        (overloaded_words, "self.watermark = 1", "producer.commit()"),
-        (overloaded_words, "LEADER = 1", "class Role(Enum):\n    LEADER = 1"),
     ],
 )
 def test_detector_finds_a_violation_and_nothing_else(

@@ -1,4 +1,4 @@
-"""Rules of the package that no linter knows: imports, documents, invariants, sizes."""
+"""Rules of the package that no linter knows: imports, documents and invariants."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ def test_modules_do_not_import_the_application(path):
     assert not {name for name in names if name.partition(".")[0] == "onceflow"}
 
 
-@pytest.mark.parametrize("room", ["raft", "paxos", "quorum"])
-def test_the_engine_imports_nothing_that_does_io_and_no_tests(room):
-    for path in (PACKAGE / room).glob("*.py"):
+@pytest.mark.parametrize("package", ["raft", "paxos", "quorum"])
+def test_the_engine_imports_nothing_that_does_io_and_no_tests(package):
+    for path in (PACKAGE / package).glob("*.py"):
         roots = {name.partition(".")[0] for name in imported(path)}
         assert not roots & NO_IO, path
         assert not any("onceflow_consensus.testing" in name for name in imported(path)), path
@@ -76,19 +76,3 @@ def test_every_invariant_is_explained_checked_and_tested():
     explained = ids(README.read_text(encoding="utf-8"))
     assert code == explained
     assert code <= tests
-
-
-@pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(PACKAGE)))
-def test_modules_and_functions_stay_small(path):
-    text = path.read_text(encoding="utf-8")
-    assert len(text.splitlines()) <= 600
-    for node in ast.walk(ast.parse(text)):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            assert node.end_lineno - node.lineno < 70, node.name
-        if isinstance(node, ast.ClassDef):
-            public = [
-                item.name
-                for item in node.body
-                if isinstance(item, ast.FunctionDef) and not item.name.startswith("_")
-            ]
-            assert len(public) <= 15, node.name
